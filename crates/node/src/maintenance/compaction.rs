@@ -194,6 +194,7 @@ mod tests {
     use warren_core::broker::batch::{Batch, Message};
     use warren_core::broker::ids::QueueId;
     use warren_core::broker::queue::{BASIC_GET_CONSUMER, Options, Queue, QueueCommand, Settlement};
+    use warren_core::broker::source::Source;
 
     use super::*;
     use crate::queues::cold::put_chunk;

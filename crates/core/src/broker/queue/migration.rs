@@ -7,11 +7,14 @@
 //! A queue that drops duplicates is never migrated. Its successor would accept publishes before it has the old IDs and
 //! sequence numbers, and could not tell which of them are repetitions.
 
+use super::core::Core;
 use super::incoming::priorities::split_by_priority;
+use super::incoming::publishing;
+use super::kinds::{Kind, in_order};
+use super::ranks::{LaneUse, MIGRATED_PRIORITY_MAX};
+use super::store::Change;
+use super::{Effect, Options, expiry};
 use crate::broker::batch::Batch;
-use crate::broker::queue::ranks::{LaneUse, MIGRATED_PRIORITY_MAX};
-use crate::broker::queue::store::Change;
-use crate::broker::queue::{Effect, Options, Queue};
 
 /// Progress of a migration from another queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,45 +48,44 @@ impl Options {
     }
 }
 
-impl Queue {
-    /// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the
-    /// predecessor may have delivered them.
-    pub(super) fn enqueue_migrated(
-        &mut self,
-        batch: &Batch,
-        requeues: u32,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let parts = match self.lane_priorities() {
-            Some(priorities) => split_by_priority(batch, priorities),
-            None => vec![(MIGRATED_PRIORITY_MAX, batch.clone())],
-        };
-        let mut changes = Vec::new();
-        for (priority, part) in parts {
-            let (first, count) = (
-                self.states.store.next_seq(self.options.lane_base(LaneUse::OfPredecessor(priority))),
-                part.count.into(),
-            );
-            changes.push(Change::append(first, part));
-            changes.extend((requeues > 0).then_some(Change::Requeued((first, count), requeues)));
-        }
-        changes.iter().for_each(|change| self.states.store.record(change));
-        for (first, _) in changes.iter().filter_map(Change::appended) {
-            self.states.mark_redelivered(self.states.lanes().lane_of(first));
-        }
-        self.log_known_marks(now_ms);
-        self.on_added(&changes, false, effects);
-        self.expire(now_ms, effects);
+/// Enqueues messages of the predecessor. They ignore length limits and count as redelivered, because the
+/// predecessor may have delivered them.
+pub(super) fn enqueue_migrated(
+    core: &mut Core,
+    kind: &mut Kind,
+    batch: &Batch,
+    requeues: u32,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let parts = match publishing::lane_priorities(core) {
+        Some(priorities) => split_by_priority(batch, priorities),
+        None => vec![(MIGRATED_PRIORITY_MAX, batch.clone())],
+    };
+    let mut changes = Vec::new();
+    for (priority, part) in parts {
+        let (first, count) = (
+            core.states.store.next_seq(core.options.lane_base(LaneUse::OfPredecessor(priority))),
+            part.count.into(),
+        );
+        changes.push(Change::append(first, part));
+        changes.extend((requeues > 0).then_some(Change::Requeued((first, count), requeues)));
     }
+    changes.iter().for_each(|change| core.states.store.record(change));
+    for (first, _) in changes.iter().filter_map(Change::appended) {
+        core.states.mark_redelivered(core.states.lanes().lane_of(first));
+    }
+    core.log_known_marks(now_ms);
+    publishing::on_added(core, kind, &changes, false, effects);
+    expiry::expire(core, kind, now_ms, effects);
+}
 
-    /// In a predecessor: leaves all messages to the migration.
-    #[cold]
-    pub(super) fn turn_clients_away(&mut self, effects: &mut Vec<Effect>) {
-        self.consumers.suspend_clients();
-        while self.consumers.next_get().is_some() {
-            self.answer_empty(effects);
-            self.consumers.pop_get();
-        }
+/// In a predecessor: leaves all messages to the migration.
+#[cold]
+pub(super) fn turn_clients_away(core: &mut Core, effects: &mut Vec<Effect>) {
+    core.consumers.suspend_clients();
+    while core.consumers.next_get().is_some() {
+        in_order::answer_empty(core, effects);
+        core.consumers.pop_get();
     }
 }

@@ -5,6 +5,7 @@
 //! needs no log, such as the consumers and which messages they have. It is derived from the store after each recovery.
 //!
 //! - `command`, `effect`: requests to the queue and to its caller; begin with [`Queue::apply`]
+//! - `core`: the data that all kinds of queues have, on which the following modules work
 //! - `options`: settings from the declaration and policies
 //! - `store`: the messages and tables; `recovery`: replays them, and makes the queue a leader
 //! - `states`: which messages are ready, unacknowledged or withheld; length limits
@@ -20,6 +21,7 @@
 mod cold_storage;
 mod command;
 mod consumers;
+mod core;
 mod deletion;
 mod effect;
 mod expiry;
@@ -39,24 +41,31 @@ mod store;
 mod tests;
 mod transactions;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use super::ids::ConsumerId;
 pub use super::settlement::{CommitSettlement, Settlement};
+use crate::broker::batch::Batch;
+use crate::broker::ids::QueueId;
+use crate::protocol::translation::RetainedQuery;
 pub use cold_storage::{MemoryPressure, SPILL_BYTES_MIN};
 pub use command::QueueCommand;
 pub use consumers::ConsumerSpec;
 pub use consumers::prefetch::SharedPrefetch;
+use consumers::throttle;
+use deletion::pending_deletion;
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice};
 pub use expiry::due_loading::{DueMessages, DueRequest};
 pub use incoming::charges::{Charges, Usage};
 pub use incoming::priorities::Priorities;
 pub use incoming::producers::{ProducerInfo, ProducerStats};
+use incoming::{charges, duplicates, producers};
+use kinds::stream::commands;
 pub use kinds::{
     FeatureStats, GroupInfo, GroupStats, OffsetInfo, RetainedMessage, RetainedPage, StreamStats, TenantInfo,
     TenantStats, WaitingStats,
 };
+use kinds::{Kind, holders, retained};
 pub use migration::MigrationState;
 pub use operators::browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, is_before_ends,
@@ -66,6 +75,7 @@ pub use operators::obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsu
 pub use operators::operations::{Operation, OperationResult};
 pub use operators::poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
 pub use operators::sizes::Sizes;
+use operators::{image, obstacles, poison};
 pub use options::Options;
 pub use ranks::MIGRATED_PRIORITY_MAX;
 pub use states::Delivered;
@@ -73,22 +83,16 @@ pub use store::{
     Changes, ChunkData, ChunkSize, ChunkWrite, CommitKey, Digest, SegmentImage, SeqRange, chunk_fits,
     compact_chunk, join_parts, measure_chunk, part_count, record, records_in_chunk,
 };
+use transactions::commits;
 pub use transactions::commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
 pub use transactions::promises::TransactionId;
 
+use self::core::Core;
 use super::counts::MessageCounts;
 use super::exit::{Exit, MessageFlow};
-use consumers::QueueConsumers;
-use deletion::pending_deletion::PendingDeletion;
-use expiry::dead_letters::DeadLetters;
-use expiry::due_loading::DueLoading;
-use incoming::producers::ProducerWatch;
-use kinds::Kind;
-use operators::counters::Counters;
 use recovery::Start;
 use states::MessageStates;
-use store::{Change, Store};
-use transactions::commits::PendingCommit;
+use store::Store;
 
 /// Consumer ID for messages that were fetched with `basic.get`. The server of a remote or replicated queue replaces it
 /// with other IDs. A queue treats all IDs alike that belong to none of its consumers.
@@ -98,47 +102,8 @@ pub const BASIC_GET_CONSUMER: ConsumerId = 0;
 /// [`Self::finish_recovery`].
 #[derive(Debug, Default)]
 pub struct Queue {
-    options: Options,
-    states: MessageStates,
-    consumers: QueueConsumers,
-    dead_letters: DeadLetters,
-
-    due_loading: DueLoading,
-    counters: Counters,
+    core: Core,
     kind: Kind,
-    /// Present if the queue has producer sequences.
-    producers: Option<Box<ProducerWatch>>,
-    /// Transactions that are decided and wait for the log, the oldest first.
-    commits: Vec<PendingCommit>,
-    /// Present after the first message.
-    scratch: Option<Box<Scratch>>,
-    poison: Option<Box<operators::poison::PoisonClaims>>,
-    last_used_ms: u64,
-    pending_deletion: Option<Box<PendingDeletion>>,
-    /// Memory pressure at the last call of [`Self::spill`].
-    memory_pressure: MemoryPressure,
-    /// New limits are not fully enforced yet.
-    is_enforcing_limits: bool,
-    /// The last step did not expire all due messages. Nothing is delivered until they are gone.
-    has_overdue_messages: bool,
-    /// Clients may still have deliveries of the previous leader that count as ready here. Until they are
-    /// known, nothing is delivered, expired or dropped.
-    are_deliveries_recovering: bool,
-    /// No command has run yet. The first one completes the start, because only a command can log.
-    pending_start: Option<Start>,
-    /// The options ask for a layout that must wait until the queue is empty.
-    is_layout_waiting: bool,
-}
-
-/// Memory that has content only during a command.
-#[derive(Debug, Default)]
-struct Scratch {
-    /// The changes that add messages.
-    added: Vec<Change>,
-    /// While new messages are offered to consumers: the number after the last one, and their records.
-    arriving: Option<(u64, Bytes)>,
-    /// The slots of the consumers that have got messages.
-    served_slots: Vec<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,178 +135,134 @@ impl Queue {
         let states = MessageStates::new(store, &options, delivered, now_ms);
         let are_tokens_in_doubt = options.is_successor() && !states.store.has_tables();
         let pending_start = Some(Start { are_tokens_in_doubt, ..Start::default() });
-        let mut queue = Self { states, last_used_ms: now_ms, pending_start, ..Self::default() };
+        let core = Core { states, last_used_ms: now_ms, pending_start, ..Core::default() };
+        let mut queue = Self { core, kind: Kind::default() };
         queue
+            .core
             .consumers
             .set_single_active(options.settings.single_active_consumer, options.settings.is_quorum());
         queue.store_options(options);
-        queue.due_loading.reset(&mut queue.states);
-        if !queue.states.chunks_without_lengths().is_empty() {
-            queue.states.count_bytes_later();
+        queue.core.due_loading.reset(&mut queue.core.states);
+        if !queue.core.states.chunks_without_lengths().is_empty() {
+            queue.core.states.count_bytes_later();
         }
         queue
     }
 
     /// Sets the options of a queue that still replays. They decide how it spills, and never what it contains.
     pub fn set_options(&mut self, options: Options) {
-        self.states.set_limits(&options);
-        self.options = options;
+        self.core.states.set_limits(&options);
+        self.core.options = options;
     }
 
     /// Applies new options, for example from a policy. New limits are enforced in steps.
     fn change_options(&mut self, options: Options, now_ms: u64) {
-        if options.settings.expires_ms != self.options.settings.expires_ms {
-            self.last_used_ms = now_ms;
-            self.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
+        if options.settings.expires_ms != self.core.options.settings.expires_ms {
+            self.core.last_used_ms = now_ms;
+            self.core.pending_deletion.take_if(|deletion| deletion.effect == Effect::QueueExpired);
         }
-        self.states.change_limits(&options);
+        self.core.states.change_limits(&options);
         self.store_options(options);
-        self.configure_throttle(now_ms);
-        self.configure_kind(now_ms);
-        self.configure_producers(now_ms);
+        throttle::configure(&mut self.core, now_ms);
+        self.kind.configure(&mut self.core, now_ms);
+        producers::configure(&mut self.core, now_ms);
     }
 
     fn store_options(&mut self, options: Options) {
-        self.is_enforcing_limits = true;
+        self.core.is_enforcing_limits = true;
 
-        self.dead_letters.configure(&options);
-        self.options = options;
-    }
-
-    #[must_use]
-    pub fn counts(&self) -> QueueCounts {
-        QueueCounts {
-            ready: self.states.ready(),
-            delayed: self.states.retries().len(),
-            unacked: self.states.unacked(),
-            // Messages in a retry delay are also withheld.
-            pending_commits: self.states.store.tables().forward_numbers(),
-            dead_lettering: (self.states.withheld().len() as u64).saturating_sub(self.states.retries().len()),
-            consumers: u32::try_from(self.consumers.len()).unwrap_or(u32::MAX),
-            is_starved: self.states.ready() == 0 && !self.options.paused && self.consumers.has_own_demand(),
-        }
-    }
-
-    /// Returns the number of dead letters that their targets have not stored yet.
-    #[must_use]
-    pub fn dead_letter_count(&self) -> u64 {
-        self.states.dead_letter_count()
-    }
-
-    /// Whether the queue has sent dead letters or due messages that their targets have not stored yet.
-    #[must_use]
-    pub fn awaits_targets(&self) -> bool {
-        self.dead_letters.in_flight(&self.states) > 0
+        self.core.dead_letters.configure(&options);
+        self.core.options = options;
     }
 
     /// Returns the time of the last use, Unix milliseconds (RabbitMQ: Time-To-Live, Queue TTL).
     #[must_use]
     pub fn last_used_ms(&self) -> u64 {
-        self.last_used_ms
-    }
-
-    /// Restarts the time for `x-expires` and cancels a pending deletion, because a client may rely on the queue.
-    fn mark_used(&mut self, now_ms: u64) {
-        self.last_used_ms = now_ms;
-        if self.pending_deletion.take().is_some() {
-            self.set_had_consumer(false);
-        }
-    }
-
-    /// Whether the queue will request its deletion when its dead letters have arrived.
-    #[must_use]
-    pub fn has_pending_deletion(&self) -> bool {
-        self.pending_deletion.is_some()
+        self.core.last_used_ms
     }
 
     #[must_use]
     pub fn has_consumers(&self) -> bool {
-        self.consumers.len() > 0
+        self.core.consumers.len() > 0
     }
 
     /// Whether the queue has ever had a consumer, also before a restart or a change of the leader.
     #[must_use]
     pub fn had_consumer(&self) -> bool {
-        self.states.store.had_consumer()
+        self.core.states.store.had_consumer()
     }
 
     /// Returns the IDs of all consumers, the oldest first.
     #[must_use]
     pub fn consumer_ids(&self) -> Vec<ConsumerId> {
-        self.consumers.ids()
+        self.core.consumers.ids()
     }
 
     /// Returns the active consumer of a queue with a single active consumer.
     #[must_use]
     pub fn active_consumer(&self) -> Option<ConsumerId> {
-        self.consumers.active()
+        self.core.consumers.active()
     }
 
     /// Returns the message counters since the queue was created or recovered.
     #[must_use]
     pub fn message_counts(&self) -> MessageCounts {
-        self.counters.messages
+        self.core.counters.messages
     }
 
     /// Returns how many messages have entered the queue since it was created or recovered, and why they have left.
     #[must_use]
     pub fn flow(&self) -> MessageFlow {
-        let mut flow = self.states.flow();
-        flow.fail(self.counters.failed);
+        let mut flow = self.core.states.flow();
+        flow.fail(self.core.counters.failed);
         flow
     }
 
     /// Counts a message that the queue has refused, and that was undeliverable as its dead letter.
     pub fn count_undeliverable(&mut self, reason: super::undeliverable::Reason) {
-        self.states.pass_through(Exit::Undeliverable(reason), 1);
+        self.core.states.pass_through(Exit::Undeliverable(reason), 1);
     }
 
     /// Returns the fraction of time in which messages could be delivered immediately (RabbitMQ: Consumer
     /// Capacity).
     #[must_use]
     pub fn consumer_capacity(&self, now_ms: u64) -> f32 {
-        if self.consumers.len() == 0 { 0.0 } else { self.counters.capacity_at(now_ms) }
+        if self.core.consumers.len() == 0 { 0.0 } else { self.core.counters.capacity_at(now_ms) }
     }
 
     /// Whether [`Self::consumer_capacity`] stays as it is until the next command.
     #[must_use]
     pub fn is_capacity_steady(&self, now_ms: u64) -> bool {
-        self.consumers.len() == 0 || self.counters.is_steady(now_ms)
+        self.core.consumers.len() == 0 || self.core.counters.is_steady(now_ms)
     }
 
     /// Returns the time of the last activity, Unix milliseconds.
     #[must_use]
     pub fn last_active_ms(&self) -> u64 {
-        self.counters.active_ms
+        self.core.counters.active_ms
     }
 
     #[must_use]
     pub fn sizes(&self) -> Sizes {
-        Sizes::new(&self.states, &self.options)
-    }
-
-    /// Whether the message with this number is not settled.
-    #[must_use]
-    pub fn contains(&self, seq: u64) -> bool {
-        self.states.store.is_alive(seq)
+        Sizes::new(&self.core.states, &self.core.options)
     }
 
     #[must_use]
     pub fn browse(&self, request: BrowseRequest) -> BrowsePage {
-        BrowsePage::new(&self.states, request)
+        BrowsePage::new(&self.core.states, request)
     }
 
     /// Returns the unsettled messages among `seqs`.
     #[must_use]
     pub fn find_messages(&self, seqs: &[u64]) -> Vec<BrowsedMessage> {
-        BrowsedMessage::find(&self.states, seqs)
+        BrowsedMessage::find(&self.core.states, seqs)
     }
 
     /// Claims the messages among `seqs` that are ready or poison, and returns their numbers. Each must then be settled or
     /// released, see [`QueueCommand::SettleClaimed`] and [`QueueCommand::ReleaseClaims`].
     pub fn claim(&mut self, seqs: &[u64]) -> Vec<u64> {
-        let mut claimed = self.states.claim(seqs);
-        claimed.extend(self.claim_poison(seqs));
+        let mut claimed = self.core.states.claim(seqs);
+        claimed.extend(poison::claim(&mut self.core, seqs));
         claimed
     }
 
@@ -349,50 +270,228 @@ impl Queue {
     /// messages before them, see [`BrowsedMessage::may_have_left`].
     pub fn mark_as_sent(&mut self, seqs: &[u64]) {
         for seq in seqs.iter().copied() {
-            if self.states.is_claimed(seq) {
-                self.states.mark_redelivered_up_to(seq);
-                self.states.set_undoes_release(seq, false);
+            if self.core.states.is_claimed(seq) {
+                self.core.states.mark_redelivered_up_to(seq);
+                self.core.states.set_undoes_release(seq, false);
             }
         }
+    }
+
+    /// Stops sending dead letters and loading chunks for them, because their targets are full.
+    /// [`QueueCommand::ResumeDeadLetters`] continues.
+    pub fn pause_dead_letters(&mut self) {
+        self.core.dead_letters.pause();
+    }
+
+    /// Takes back dead letters of the last command because a mailbox on the way to the target is full. They
+    /// will be the first to be sent after [`QueueCommand::ResumeDeadLetters`].
+    pub fn postpone_dead_letters(&mut self, dead_letters: &[(u64, DeathReason)]) {
+        self.core.dead_letters.postpone(dead_letters);
+    }
+
+    /// Postpones the checks that are due. Commits continue.
+    pub fn set_checks_paused(&mut self, is_paused: bool) {
+        self.core.dead_letters.set_checks_paused(is_paused);
+    }
+
+    #[must_use]
+    pub fn counts(&self) -> QueueCounts {
+        self.core.counts()
+    }
+
+    /// Returns the number of dead letters that their targets have not stored yet.
+    #[must_use]
+    pub fn dead_letter_count(&self) -> u64 {
+        self.core.dead_letter_count()
+    }
+
+    /// Whether the queue has sent dead letters or due messages that their targets have not stored yet.
+    #[must_use]
+    pub fn awaits_targets(&self) -> bool {
+        self.core.awaits_targets()
+    }
+
+    /// Whether the queue will request its deletion when its dead letters have arrived.
+    #[must_use]
+    pub fn has_pending_deletion(&self) -> bool {
+        self.core.has_pending_deletion()
+    }
+
+    /// Whether the message with this number is not settled.
+    #[must_use]
+    pub fn contains(&self, seq: u64) -> bool {
+        self.core.contains(seq)
     }
 
     /// Whether publishers should wait, because messages above a limit arrive faster than they can be dead-lettered.
     #[must_use]
     pub fn is_outpaced(&self) -> bool {
-        self.is_enforcing_limits && self.options.dead_letters && self.states.has_excess()
+        self.core.is_outpaced()
     }
 
     /// Whether this dead letter may have been sent before the restart or leader change. Messages that became due
     /// only afterwards were not, so most of a backlog of delays is unaffected.
     #[must_use]
     pub fn may_have_sent(&self, seq: u64, reason: DeathReason, record: &[u8]) -> bool {
-        self.dead_letters.may_have_sent(&self.states, &self.options, seq, reason, record)
+        self.core.may_have_sent(seq, reason, record)
     }
 
-    /// Stops sending dead letters and loading chunks for them, because their targets are full.
-    /// [`QueueCommand::ResumeDeadLetters`] continues.
-    pub fn pause_dead_letters(&mut self) {
-        self.dead_letters.pause();
+    /// Whether the queue has agreed to its deletion. Its owner must then give it no more commands.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.core.states.store.tables().is_closed()
     }
 
-    /// Takes back dead letters of the last command because a mailbox on the way to the target is full. They
-    /// will be the first to be sent after [`QueueCommand::ResumeDeadLetters`].
-    pub fn postpone_dead_letters(&mut self, dead_letters: &[(u64, DeathReason)]) {
-        self.dead_letters.postpone(dead_letters);
-    }
-
-    /// Postpones the checks that are due. Commits continue.
-    pub fn set_checks_paused(&mut self, is_paused: bool) {
-        self.dead_letters.set_checks_paused(is_paused);
-    }
-
+    /// Returns the number of messages in any state, and a counter that rises with the size of each new record. They tell
+    /// the caller when [`Self::stored_bytes`] is worth another call.
+    #[must_use]
     #[inline]
-    fn has_ready_consumer(&self) -> bool {
-        self.consumers.any_ready(&self.options)
+    pub fn growth(&self) -> (u64, u64) {
+        (self.core.states.store.alive(), self.core.states.store.appended_bytes())
     }
 
+    /// Returns the named consumers of a stream that wait behind others.
+    #[must_use]
+    pub fn standby_consumers(&self) -> Vec<ConsumerId> {
+        self.kind.stream().map(|stream| stream.standby_readers().collect()).unwrap_or_default()
+    }
+
+    /// Whether the queue is empty before it asks for its deletion.
+    #[must_use]
+    pub fn keeps_leftovers(&self) -> bool {
+        pending_deletion::keeps_leftovers(&self.core)
+    }
+
+    /// Sets the charges for the next commands. Returns what the commands before have left of theirs.
+    pub fn replace_charges(&mut self, charges: Option<Charges>) -> Option<Charges> {
+        charges::replace_charges(&mut self.core, charges)
+    }
+
+    /// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages
+    /// in any state, those of transactions, message IDs, and the names of producers and stream consumers.
+    /// The work grows with the number of segments.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        charges::stored_bytes(&self.core)
+    }
+
+    /// Returns the dead letters that have not left the queue yet. Their size is an estimate if there are many.
+    #[must_use]
+    pub fn dead_letters_in_flight(&self) -> Usage {
+        charges::dead_letters_in_flight(&self.core)
+    }
+
+    /// Returns the approximate memory for message IDs.
+    #[must_use]
+    pub fn id_bytes(&self) -> usize {
+        duplicates::id_bytes(&self.core)
+    }
+
+    /// Returns the limit for the command `ForgetIds` that removes the oldest IDs whose time is
+    /// over, or `None` if there are none. Otherwise they stay until newer ones take their place.
+    #[must_use]
+    pub fn unexpired_id_bytes(&self, now_ms: u64) -> Option<usize> {
+        duplicates::unexpired_id_bytes(&self.core, now_ms)
+    }
+
+    /// Whether a new consumer is allowed (AMQP 0-9-1, basic.consume, exclusive).
+    #[must_use]
+    pub fn may_consume(&self, exclusive: bool) -> bool {
+        holders::may_consume(&self.core, exclusive)
+    }
+
+    /// Whether a new consumer has the same partition index as those that it takes turns with, or like them none.
+    #[must_use]
+    pub fn fits_partition(&self, spec: &ConsumerSpec) -> bool {
+        self.kind.fits_partition(&self.core, spec)
+    }
+
+    /// Whether the queue has tables, may get them, or is in a grace period. Other queues skip a few steps of each command.
     #[inline]
-    fn scratch(&mut self) -> &mut Scratch {
-        self.scratch.get_or_insert_default()
+    #[must_use]
+    pub fn has_features(&self) -> bool {
+        self.core.has_features()
+    }
+
+    /// Returns `None` if the queue uses no feature. `to_unix_ms` converts times of the node for operators.
+    #[must_use]
+    pub fn feature_stats(&self, now_ms: u64, to_unix_ms: &dyn Fn(u64) -> u64) -> Option<Box<FeatureStats>> {
+        self.kind.feature_stats(&self.core, now_ms, to_unix_ms)
+    }
+
+    /// Returns the next retained messages that match a filter and have not expired.
+    #[must_use]
+    pub fn read_retained(&self, query: &RetainedQuery, now_ms: u64) -> RetainedPage {
+        retained::read(&self.core, query, now_ms)
+    }
+
+    /// Returns the stored offsets of a stream, also of one that has not executed a command yet.
+    #[must_use]
+    pub fn stream_offsets(&self, now_ms: u64) -> Option<Vec<OffsetInfo>> {
+        self.kind.stream_offsets(&self.core, now_ms)
+    }
+
+    /// Whether the stream can store an offset under this name.
+    #[must_use]
+    pub fn accepts_consumer_name(&self, name: &str) -> bool {
+        commands::accepts_consumer_name(&self.core, name)
+    }
+
+    /// Returns all unsettled messages, in whichever state. A queue that has agreed to its deletion has none.
+    #[must_use]
+    pub fn image(&self) -> QueueImage {
+        image::image(&self.core, &self.kind)
+    }
+
+    /// Returns `None` if nothing is in the way, which is true for most queues.
+    #[must_use]
+    pub fn obstacles(&self, now_ms: u64) -> Option<Box<Obstacles>> {
+        obstacles::obstacles(&self.core, &self.kind, now_ms)
+    }
+
+    /// Whether this is a *delay queue*: its messages expire into a dead-letter exchange, and it has never had a consumer.
+    /// Such messages are no backlog. The internal queues of delayed exchanges do not count.
+    #[must_use]
+    pub fn delays_messages(&self) -> bool {
+        obstacles::delays_messages(&self.core)
+    }
+
+    /// Returns when the next ready message expires, Unix milliseconds.
+    #[must_use]
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        obstacles::next_expiry_ms(&self.core)
+    }
+
+    /// Whether these messages must wait until the reserved commits have ended, because one repeats an ID or a sequence
+    /// number of such a commit.
+    #[must_use]
+    #[inline]
+    pub fn must_wait(&self, batch: &Batch) -> bool {
+        commits::must_wait(&self.core, batch)
+    }
+
+    /// Whether a commit is reserved, and has not taken effect yet.
+    #[must_use]
+    #[inline]
+    pub fn has_reservations(&self) -> bool {
+        commits::has_reservations(&self.core)
+    }
+
+    /// Whether a target has not yet stored its messages of the transaction with this [`Forwards::token`].
+    #[must_use]
+    pub fn is_forwarding(&self, token: u64) -> bool {
+        commits::is_forwarding(&self.core, token)
+    }
+
+    /// Returns the number of decided transactions whose messages have not reached all their targets.
+    #[must_use]
+    pub fn pending_commits(&self) -> u64 {
+        commits::pending_commits(&self.core)
+    }
+
+    /// Returns the key by which targets recognise a committed half message of this queue, whose ID is `source`.
+    #[must_use]
+    pub fn commit_key(&self, source: QueueId, seq: u64) -> Option<CommitKey> {
+        commits::commit_key(&self.core, source, seq)
     }
 }

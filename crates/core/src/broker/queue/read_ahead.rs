@@ -7,10 +7,10 @@
 
 use std::ops::Range;
 
-use super::kinds::Kind;
+use super::core::Core;
 use super::states::MessageStates;
 use super::store::{LARGE_SEGMENT_BYTES, Layout, SegmentPosition, to_usize};
-use super::{Effect, MemoryPressure, Queue};
+use super::{Effect, MemoryPressure};
 
 /// Number of chunks that are loaded before they are needed.
 const CHUNKS_READ_AHEAD: usize = 2;
@@ -51,136 +51,135 @@ impl Allowance {
     }
 }
 
-impl Queue {
-    /// Sets the memory in bytes that the next messages may use. It is 0 at first, which suits a queue that is not read.
-    pub fn set_memory_share(&mut self, bytes: usize) {
-        self.states.allowance.share_kib = u16::try_from(bytes / 1024).unwrap_or(u16::MAX);
-    }
+/// Sets the memory in bytes that the next messages may use.
+pub(super) fn set_memory_share(core: &mut Core, bytes: usize) {
+    core.states.allowance.share_kib = u16::try_from(bytes / 1024).unwrap_or(u16::MAX);
+}
 
-    /// Notes that a chunk has been loaded, to find out whether the queue is fast.
-    pub(super) fn note_load(&mut self, at: SegmentPosition, now_ms: u64) {
-        let mut allowance = self.states.allowance;
-        allowance.review(MemoryPressure::Normal, now_ms);
-        let is_miss = match self.states.store.layout() {
-            // Each consumer has a position of its own, and may wait for any chunk.
-            Layout { is_stream: true, .. } => true,
-            // Even a slow consumer waits for one chunk after another, as it goes from tenant to tenant.
-            Layout { tenants: Some(_), .. } => false,
-            _ => self.next_segments().next() == Some(at),
-        };
-        if allowance.is_fast || is_miss {
-            let passed_ms = allowance.ms_since_load(now_ms);
-            allowance.is_fast |= passed_ms < FAST_MISSES_MS;
-            allowance.loaded_ms = allowance.loaded_ms.wrapping_add(passed_ms);
+/// Notes that a chunk has been loaded, to find out whether the queue is fast.
+pub(super) fn note_load(core: &mut Core, at: SegmentPosition, now_ms: u64) {
+    let mut allowance = core.states.allowance;
+    allowance.review(MemoryPressure::Normal, now_ms);
+    let is_miss = match core.states.store.layout() {
+        // Each consumer has a position of its own, and may wait for any chunk.
+        Layout { is_stream: true, .. } => true,
+        // Even a slow consumer waits for one chunk after another, as it goes from tenant to tenant.
+        Layout { tenants: Some(_), .. } => false,
+        _ => next_segments(core).next() == Some(at),
+    };
+    if allowance.is_fast || is_miss {
+        let passed_ms = allowance.ms_since_load(now_ms);
+        allowance.is_fast |= passed_ms < FAST_MISSES_MS;
+        allowance.loaded_ms = allowance.loaded_ms.wrapping_add(passed_ms);
+    }
+    core.states.allowance = allowance;
+}
+
+/// Returns the segments with the next messages. Segments that wait for older messages are skipped. Otherwise the
+/// segments after them would be loaded, dropped and loaded again without end.
+pub(super) fn next_segments(core: &Core) -> impl Iterator<Item = SegmentPosition> {
+    next_segments_in(core, 0..core.states.lanes().count())
+}
+
+fn next_segments_in(core: &Core, searched: Range<usize>) -> impl Iterator<Item = SegmentPosition> {
+    let lanes = core.states.lanes();
+    let (per_lane, count) = match core.states.store.layout() {
+        Layout { is_stream: true, .. } => (0, 0),
+        // Each tenant has its turn soon.
+        Layout { tenants: Some(_), .. } => (1, usize::MAX),
+        _ => (usize::MAX, CHUNKS_READ_AHEAD + 1),
+    };
+    let in_turn = searched.filter(|lane| !core.options.must_lane_wait(lanes.get(*lane).base()));
+    let of_lane = move |lane| {
+        let state = lanes.get(lane);
+        let start = state.position_from(next_in_turn(core, state.base()));
+        let all = (start..state.segments().len()).map(move |index| SegmentPosition { lane, index });
+        all.filter(|at| next_in_segment(core, *at).is_some()).take(per_lane)
+    };
+    in_turn.flat_map(of_lane).take(count)
+}
+
+/// Returns the number at which delivery continues in the lane of `from`, but not before `from`. With groups or
+/// tenants, the ready messages behind the cursor are mostly parked, so they do not count.
+fn next_in_turn(core: &Core, from: u64) -> u64 {
+    let cursor = core.states.cursor(from).max(from);
+    let is_keyed = core.options.features().groups.is_some() || core.states.store.layout().tenants.is_some();
+    let requeued = core.states.requeued().first_from(from).filter(|_| !is_keyed);
+    requeued.map_or(cursor, |seq| seq.min(cursor))
+}
+
+/// Returns the message of a segment that is delivered first.
+fn next_in_segment(core: &Core, at: SegmentPosition) -> Option<u64> {
+    let segment = core.states.store.get(at)?;
+    segment.next_alive(next_in_turn(core, segment.first()))
+}
+
+/// Returns the part of the allowance that is left for a segment, and whether it is the first of those that share it.
+/// Returns `None` unless it is one of the next segments.
+fn allowance_of(core: &Core, at: SegmentPosition) -> Option<(usize, bool)> {
+    let takes_turns = core.states.store.layout().tenants.is_some();
+    let searched = if takes_turns { at.lane..at.lane + 1 } else { 0..at.lane + 1 };
+    let mut bytes = core.states.allowance_per_lane();
+    for (index, next) in next_segments_in(core, searched).enumerate() {
+        let segment = core.states.store.get(next)?;
+        if next == at {
+            // A large message stays in memory only while a consumer can receive it.
+            return Some((if segment.is_large() { 0 } else { bytes }, index == 0));
         }
-        self.states.allowance = allowance;
+        bytes = bytes.saturating_sub(segment.record_bytes());
     }
+    None
+}
 
-    /// Returns the segments with the next messages. Segments that wait for older messages are skipped. Otherwise the
-    /// segments after them would be loaded, dropped and loaded again without end.
-    pub(super) fn next_segments(&self) -> impl Iterator<Item = SegmentPosition> {
-        self.next_segments_in(0..self.states.lanes().count())
-    }
+/// Whether a segment stays in memory as it is.
+pub(super) fn is_kept(core: &Core, at: SegmentPosition) -> bool {
+    core.states.store.get(at).zip(allowance_of(core, at)).is_some_and(|(segment, (bytes, is_first))| {
+        segment.record_bytes() <= bytes
+            || is_first && has_receiver(core) && next_segments(core).next() == Some(at)
+    })
+}
 
-    fn next_segments_in(&self, searched: Range<usize>) -> impl Iterator<Item = SegmentPosition> {
-        let lanes = self.states.lanes();
-        let (per_lane, count) = match self.states.store.layout() {
-            Layout { is_stream: true, .. } => (0, 0),
-            // Each tenant has its turn soon.
-            Layout { tenants: Some(_), .. } => (1, usize::MAX),
-            _ => (usize::MAX, CHUNKS_READ_AHEAD + 1),
-        };
-        let in_turn = searched.filter(|lane| !self.options.must_lane_wait(lanes.get(*lane).base()));
-        let of_lane = move |lane| {
-            let state = lanes.get(lane);
-            let start = state.position_from(self.next_in_turn(state.base()));
-            let all = (start..state.segments().len()).map(move |index| SegmentPosition { lane, index });
-            all.filter(|at| self.next_in_segment(*at).is_some()).take(per_lane)
-        };
-        in_turn.flat_map(of_lane).take(count)
-    }
+/// Whether a lane waits for a chunk whose average message does not fit into the lane's allowance.
+pub(super) fn is_loading_beyond_allowance(core: &Core, lane: usize) -> bool {
+    let next = next_segments_in(core, lane..lane + 1).next().and_then(|at| core.states.store.get(at));
+    next.filter(|segment| segment.is_loading() && !segment.is_lost()).is_some_and(|segment| {
+        segment.record_bytes() / to_usize(segment.alive()) > core.states.allowance_per_lane()
+    })
+}
 
-    /// Returns the number at which delivery continues in the lane of `from`, but not before `from`. With groups or
-    /// tenants, the ready messages behind the cursor are mostly parked, so they do not count.
-    fn next_in_turn(&self, from: u64) -> u64 {
-        let cursor = self.states.cursor(from).max(from);
-        let requeued = self.states.requeued().first_from(from).filter(|_| matches!(self.kind, Kind::InOrder));
-        requeued.map_or(cursor, |seq| seq.min(cursor))
+/// Returns the messages that stay in memory when a segment leaves it.
+pub(super) fn window_of(core: &mut Core, at: SegmentPosition, now_ms: u64) -> Vec<u64> {
+    let window = match (core.states.store.get(at), allowance_of(core, at), next_in_segment(core, at)) {
+        (Some(segment), Some((bytes, true)), Some(next)) => segment.window_from(next, bytes),
+        _ => Vec::new(),
+    };
+    if !window.is_empty() {
+        return window;
     }
+    // Out of memory, a ready message counts as having arrived with the oldest one of its segment. If that one is past
+    // its time to live but cannot expire, the segment would be loaded again at once.
+    let (Some(seq), Some(segment)) = (oldest_with_ttl(core, at), core.states.store.get(at)) else {
+        return window;
+    };
+    let arrival_ms = segment.arrival_ms(segment.next_alive(segment.first()).unwrap_or(seq));
+    let seems_expired = core
+        .options
+        .settings
+        .message_ttl_ms
+        .is_some_and(|ttl_ms| arrival_ms.saturating_add(ttl_ms) <= now_ms);
+    if seems_expired && segment.has_in_memory(seq) { vec![seq] } else { window }
+}
 
-    /// Returns the message of a segment that is delivered first.
-    fn next_in_segment(&self, at: SegmentPosition) -> Option<u64> {
-        let segment = self.states.store.get(at)?;
-        segment.next_alive(self.next_in_turn(segment.first()))
-    }
+/// Returns the oldest ready message of a lane, if it is in this segment and the queue has a time to live. Only the
+/// record has the exact time at which that message expires.
+pub(super) fn oldest_with_ttl(core: &mut Core, at: SegmentPosition) -> Option<u64> {
+    core.options.settings.message_ttl_ms?;
+    core.states.oldest_ready_of(at.lane).filter(|(oldest, _)| *oldest == at).map(|(_, seq)| seq)
+}
 
-    /// Returns the part of the allowance that is left for a segment, and whether it is the first of those that share it.
-    /// Returns `None` unless it is one of the next segments.
-    fn allowance_of(&self, at: SegmentPosition) -> Option<(usize, bool)> {
-        let takes_turns = self.states.store.layout().tenants.is_some();
-        let searched = if takes_turns { at.lane..at.lane + 1 } else { 0..at.lane + 1 };
-        let mut bytes = self.states.allowance_per_lane();
-        for (index, next) in self.next_segments_in(searched).enumerate() {
-            let segment = self.states.store.get(next)?;
-            if next == at {
-                // A large message stays in memory only while a consumer can receive it.
-                return Some((if segment.is_large() { 0 } else { bytes }, index == 0));
-            }
-            bytes = bytes.saturating_sub(segment.record_bytes());
-        }
-        None
-    }
-
-    /// Whether a segment stays in memory as it is.
-    pub(super) fn is_kept(&self, at: SegmentPosition) -> bool {
-        self.states.store.get(at).zip(self.allowance_of(at)).is_some_and(|(segment, (bytes, is_first))| {
-            segment.record_bytes() <= bytes
-                || is_first && self.has_receiver() && self.next_segments().next() == Some(at)
-        })
-    }
-
-    /// Whether a lane waits for a chunk whose average message does not fit into the lane's allowance.
-    pub(super) fn is_loading_beyond_allowance(&self, lane: usize) -> bool {
-        let next = self.next_segments_in(lane..lane + 1).next().and_then(|at| self.states.store.get(at));
-        next.filter(|segment| segment.is_loading() && !segment.is_lost()).is_some_and(|segment| {
-            segment.record_bytes() / to_usize(segment.alive()) > self.states.allowance_per_lane()
-        })
-    }
-
-    /// Returns the messages that stay in memory when a segment leaves it.
-    pub(super) fn window_of(&mut self, at: SegmentPosition, now_ms: u64) -> Vec<u64> {
-        let window = match (self.states.store.get(at), self.allowance_of(at), self.next_in_segment(at)) {
-            (Some(segment), Some((bytes, true)), Some(next)) => segment.window_from(next, bytes),
-            _ => Vec::new(),
-        };
-        if !window.is_empty() {
-            return window;
-        }
-        // Out of memory, a ready message counts as having arrived with the oldest one of its segment. If that one is past
-        // its time to live but cannot expire, the segment would be loaded again at once.
-        let (Some(seq), Some(segment)) = (self.oldest_with_ttl(at), self.states.store.get(at)) else {
-            return window;
-        };
-        let arrival_ms = segment.arrival_ms(segment.next_alive(segment.first()).unwrap_or(seq));
-        let seems_expired = self
-            .options
-            .settings
-            .message_ttl_ms
-            .is_some_and(|ttl_ms| arrival_ms.saturating_add(ttl_ms) <= now_ms);
-        if seems_expired && segment.has_in_memory(seq) { vec![seq] } else { window }
-    }
-
-    /// Returns the oldest ready message of a lane, if it is in this segment and the queue has a time to live. Only the
-    /// record has the exact time at which that message expires.
-    pub(super) fn oldest_with_ttl(&mut self, at: SegmentPosition) -> Option<u64> {
-        self.options.settings.message_ttl_ms?;
-        self.states.oldest_ready_of(at.lane).filter(|(oldest, _)| *oldest == at).map(|(_, seq)| seq)
-    }
-
-    /// Whether a consumer or a `basic.get` can receive a message now.
-    fn has_receiver(&self) -> bool {
-        self.consumers.any_ready(&self.options) || self.consumers.next_get().is_some()
-    }
+/// Whether a consumer or a `basic.get` can receive a message now.
+fn has_receiver(core: &Core) -> bool {
+    core.consumers.any_ready(&core.options) || core.consumers.next_get().is_some()
 }
 
 impl MessageStates {

@@ -6,7 +6,9 @@
 //! as for `basic.get`.
 
 use super::{ConsumerId, QueueConsumers};
-use crate::broker::queue::{Effect, Queue};
+use crate::broker::queue::Effect;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::Kind;
 use crate::protocol::translation::Credit;
 
 impl QueueConsumers {
@@ -29,25 +31,24 @@ impl QueueConsumers {
     }
 }
 
-impl Queue {
-    /// Ends the credits that drain, unless more deliveries are about to follow. A later command then tries again.
-    #[cold]
-    pub(in crate::broker::queue) fn finish_drains(&mut self, effects: &mut Vec<Effect>) {
-        let is_loading = std::cell::OnceCell::new();
-        for id in std::mem::take(&mut self.consumers.polls.get_or_insert_default().drains) {
-            let is_loading = || {
-                *is_loading
-                    .get_or_init(|| self.states.store.segments().any(|it| it.is_loading() && !it.is_lost()))
-            };
-            let is_due = self.are_deliveries_recovering
-                || self.consumers.can_receive(id) == Some(true) && self.has_slow_messages_for(id, is_loading);
-            let Some((_, consumer)) = self.consumers.find_mut(id) else { continue };
-            if consumer.prefetch_left() > 0 && (is_due || consumer.window_bytes <= 0) {
-                self.consumers.add_drain(id);
-            } else {
-                consumer.spec.credit = Some(Credit::default());
-                effects.push(Effect::Drained(id));
-            }
+/// Ends the credits that drain, unless more deliveries are about to follow. A later command then tries again.
+#[cold]
+pub(in crate::broker::queue) fn finish_drains(core: &mut Core, kind: &Kind, effects: &mut Vec<Effect>) {
+    let is_loading = std::cell::OnceCell::new();
+    for id in std::mem::take(&mut core.consumers.polls.get_or_insert_default().drains) {
+        let is_loading = || {
+            *is_loading
+                .get_or_init(|| core.states.store.segments().any(|it| it.is_loading() && !it.is_lost()))
+        };
+        let is_due = core.are_deliveries_recovering
+            || core.consumers.can_receive(id) == Some(true)
+                && kind.has_slow_messages_for(core, id, is_loading);
+        let Some((_, consumer)) = core.consumers.find_mut(id) else { continue };
+        if consumer.prefetch_left() > 0 && (is_due || consumer.window_bytes <= 0) {
+            core.consumers.add_drain(id);
+        } else {
+            consumer.spec.credit = Some(Credit::default());
+            effects.push(Effect::Drained(id));
         }
     }
 }

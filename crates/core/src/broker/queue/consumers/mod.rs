@@ -9,7 +9,7 @@
 //! - `credit`: a number of deliveries instead of a prefetch count
 //! - `settling`: the end of a delivery; `pace`: how fast each consumer settles
 
-mod credit;
+pub(super) mod credit;
 pub(super) mod pace;
 pub(super) mod prefetch;
 pub(super) mod settling;

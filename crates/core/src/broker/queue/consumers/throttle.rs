@@ -8,9 +8,10 @@
 //! while its node is restarted daily.
 
 use crate::broker::arguments::{DeliveryLimits, Rate};
+use crate::broker::queue::WaitReason;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::recovery::CLOCK_DIFFERENCE_MS;
 use crate::broker::queue::store::{Change, Store};
-use crate::broker::queue::{Queue, WaitReason};
 use crate::broker::token_bucket::{Bucket, BucketKey};
 
 /// Empty in a queue without limits, which pays one branch for each question.
@@ -27,56 +28,52 @@ struct Limited {
     is_unlogged: bool,
 }
 
-impl Queue {
-    /// Takes the tokens that deliveries may have spent without a trace in the store.
-    ///
-    /// A replicated queue delivers only after the commit of its record. Any other does not wait for the sync, so a crash can
-    /// lose the last records. The successor in a migration has no record of its predecessor.
-    pub(in crate::broker::queue) fn take_tokens_in_doubt(&mut self, now_ms: u64) {
-        let DeliveryLimits { rate, tenant_rate, .. } = self.options.features().limits;
-        let mut buckets = self.states.store.tables().buckets().clone();
-        for (key, rate) in [(BucketKey::Queue, rate), (BucketKey::OtherTenants, tenant_rate)] {
-            if let Some(rate) = rate {
-                buckets.entry(key).or_insert_with(|| (rate, Bucket::full(rate, now_ms)));
-            }
-        }
-        for (key, (rate, mut bucket)) in buckets {
-            bucket.refill(rate, now_ms);
-            bucket.take_all(rate);
-            self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
+/// Takes the tokens that deliveries may have spent without a trace in the store.
+///
+/// A replicated queue delivers only after the commit of its record. Any other does not wait for the sync, so a crash can
+/// lose the last records. The successor in a migration has no record of its predecessor.
+pub(in crate::broker::queue) fn take_tokens_in_doubt(core: &mut Core, now_ms: u64) {
+    let DeliveryLimits { rate, tenant_rate, .. } = core.options.features().limits;
+    let mut buckets = core.states.store.tables().buckets().clone();
+    for (key, rate) in [(BucketKey::Queue, rate), (BucketKey::OtherTenants, tenant_rate)] {
+        if let Some(rate) = rate {
+            buckets.entry(key).or_insert_with(|| (rate, Bucket::full(rate, now_ms)));
         }
     }
+    for (key, (rate, mut bucket)) in buckets {
+        bucket.refill(rate, now_ms);
+        bucket.take_all(rate);
+        core.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
+    }
+}
 
-    /// Earns no tokens for the time by which this leader's clock may be ahead of the one that logged the buckets.
-    ///
-    /// A rate that earns at most one token in that time is exempt. Otherwise frequent changes of the leader would keep it from
-    /// ever earning one. At worst, its next token comes early by the difference of the clocks.
-    pub(in crate::broker::queue) fn skip_clock_difference(&mut self, now_ms: u64) {
-        for (key, (rate, bucket)) in self.states.store.tables().buckets().clone() {
-            if rate.count * CLOCK_DIFFERENCE_MS > rate.period_ms {
-                let bucket = bucket.paused_for(CLOCK_DIFFERENCE_MS, now_ms);
-                self.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
-            }
+/// Earns no tokens for the time by which this leader's clock may be ahead of the one that logged the buckets.
+///
+/// A rate that earns at most one token in that time is exempt. Otherwise frequent changes of the leader would keep it from
+/// ever earning one. At worst, its next token comes early by the difference of the clocks.
+pub(in crate::broker::queue) fn skip_clock_difference(core: &mut Core, now_ms: u64) {
+    for (key, (rate, bucket)) in core.states.store.tables().buckets().clone() {
+        if rate.count * CLOCK_DIFFERENCE_MS > rate.period_ms {
+            let bucket = bucket.paused_for(CLOCK_DIFFERENCE_MS, now_ms);
+            core.states.store.record(&Change::Tokens(key, Some((rate, bucket))));
         }
     }
+}
 
-    /// Makes the limits follow the options, and forgets the buckets of rates that no longer apply.
-    pub(in crate::broker::queue) fn configure_throttle(&mut self, now_ms: u64) {
-        let DeliveryLimits { rate, tenant_rate, unacked_max } = self.options.features().limits;
-        let store = &mut self.states.store;
-        let has_no_rate =
-            |key: &BucketKey| if *key == BucketKey::Queue { rate } else { tenant_rate }.is_none();
-        for key in store.tables().buckets().keys().copied().filter(has_no_rate).collect::<Vec<_>>() {
-            store.record(&Change::Tokens(key, None));
-        }
-        let with_bucket = |rate| match store.tables().buckets().get(&BucketKey::Queue) {
-            Some(logged) => (rate, Bucket::restore(*logged, rate, now_ms)),
-            None => (rate, Bucket::full(rate, now_ms)),
-        };
-        let limited = Limited { rate: rate.map(with_bucket), unacked_max, unacked: 0, is_unlogged: true };
-        self.consumers.throttle =
-            Throttle((rate.is_some() || unacked_max.is_some()).then(|| Box::new(limited)));
+/// Makes the limits follow the options, and forgets the buckets of rates that no longer apply.
+pub(in crate::broker::queue) fn configure(core: &mut Core, now_ms: u64) {
+    let DeliveryLimits { rate, tenant_rate, unacked_max } = core.options.features().limits;
+    let store = &mut core.states.store;
+    let has_no_rate = |key: &BucketKey| if *key == BucketKey::Queue { rate } else { tenant_rate }.is_none();
+    for key in store.tables().buckets().keys().copied().filter(has_no_rate).collect::<Vec<_>>() {
+        store.record(&Change::Tokens(key, None));
     }
+    let with_bucket = |rate| match store.tables().buckets().get(&BucketKey::Queue) {
+        Some(logged) => (rate, Bucket::restore(*logged, rate, now_ms)),
+        None => (rate, Bucket::full(rate, now_ms)),
+    };
+    let limited = Limited { rate: rate.map(with_bucket), unacked_max, unacked: 0, is_unlogged: true };
+    core.consumers.throttle = Throttle((rate.is_some() || unacked_max.is_some()).then(|| Box::new(limited)));
 }
 
 impl Throttle {

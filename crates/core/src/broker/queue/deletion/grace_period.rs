@@ -11,54 +11,54 @@
 //! in the same way, even if it is not replicated.
 
 use super::pending_deletion::PendingDeletion;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::Kind;
 use crate::broker::queue::store::Change;
-use crate::broker::queue::{ConsumerId, Effect, Queue};
+use crate::broker::queue::{ConsumerId, Effect};
 
 /// Long enough for the reconnection delays of common clients. Declarations and gets do not extend it, or a publisher that
 /// declares the queue for each message would keep it without a consumer.
 pub(in crate::broker::queue) const GRACE_PERIOD_MS: u64 = 30_000;
 
-impl Queue {
-    /// Notes a new consumer, or with `false` that the queue counts as new again. Either ends a grace period.
-    pub(in crate::broker::queue) fn set_had_consumer(&mut self, had_consumer: bool) {
-        self.consumers.grace_ends_at_ms = None;
-        if self.states.store.had_consumer() != had_consumer {
-            self.states.store.record(&Change::HadConsumer(had_consumer));
-        }
+/// Notes a new consumer, or with `false` that the queue counts as new again. Either ends a grace period.
+pub(in crate::broker::queue) fn set_had_consumer(core: &mut Core, had_consumer: bool) {
+    core.consumers.grace_ends_at_ms = None;
+    if core.states.store.had_consumer() != had_consumer {
+        core.states.store.record(&Change::HadConsumer(had_consumer));
     }
+}
 
-    fn has_grace_period(&self) -> bool {
-        self.options.auto_delete && self.options.replicated && self.states.store.had_consumer()
+fn has_grace_period(core: &Core) -> bool {
+    core.options.auto_delete && core.options.replicated && core.states.store.had_consumer()
+}
+
+/// Removes a consumer whose node has failed, has stopped or has lost its link.
+pub(in crate::broker::queue) fn lose_consumer(core: &mut Core, kind: &mut Kind, id: ConsumerId, now_ms: u64) {
+    if !has_grace_period(core) {
+        kind.cancel_consumer(core, id, now_ms);
+    } else if core.consumers.remove(id) {
+        begin(core, now_ms);
     }
+}
 
-    /// Removes a consumer whose node has failed, has stopped or has lost its link.
-    pub(in crate::broker::queue) fn lose_consumer(&mut self, id: ConsumerId, now_ms: u64) {
-        if !self.has_grace_period() {
-            self.cancel_consumer(id, now_ms);
-        } else if self.consumers.remove(id) {
-            self.begin_grace_period(now_ms);
-        }
+/// Begins the grace period if the queue has had a consumer, and has none now.
+pub(in crate::broker::queue) fn begin(core: &mut Core, now_ms: u64) {
+    if has_grace_period(core) {
+        await_consumer(core, now_ms);
     }
+}
 
-    /// Begins the grace period if the queue has had a consumer, and has none now.
-    pub(in crate::broker::queue) fn begin_grace_period(&mut self, now_ms: u64) {
-        if self.has_grace_period() {
-            self.await_consumer(now_ms);
-        }
+/// Begins the grace period if the queue has no consumer.
+pub(in crate::broker::queue) fn await_consumer(core: &mut Core, now_ms: u64) {
+    if core.consumers.len() == 0 {
+        core.last_used_ms = now_ms;
+        core.consumers.grace_ends_at_ms = Some(now_ms.saturating_add(GRACE_PERIOD_MS));
     }
+}
 
-    /// Begins the grace period if the queue has no consumer.
-    pub(in crate::broker::queue) fn await_consumer(&mut self, now_ms: u64) {
-        if self.consumers.len() == 0 {
-            self.last_used_ms = now_ms;
-            self.consumers.grace_ends_at_ms = Some(now_ms.saturating_add(GRACE_PERIOD_MS));
-        }
-    }
-
-    /// Begins the deletion if the grace period is over.
-    pub(in crate::broker::queue) fn check_grace_period(&mut self, now_ms: u64) {
-        if self.consumers.grace_ends_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
-            self.pending_deletion = Some(Box::new(PendingDeletion::new(Effect::AutoDelete)));
-        }
+/// Begins the deletion if the grace period is over.
+pub(in crate::broker::queue) fn check(core: &mut Core, now_ms: u64) {
+    if core.consumers.grace_ends_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
+        core.pending_deletion = Some(Box::new(PendingDeletion::new(Effect::AutoDelete)));
     }
 }

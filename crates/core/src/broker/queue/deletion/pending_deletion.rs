@@ -7,8 +7,9 @@
 //! may expire before its last messages. These *leftovers* become undeliverable before the queue asks for its deletion.
 
 use crate::broker::queue::command::MESSAGES_PER_STEP;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::states::MessageStates;
-use crate::broker::queue::{DeathReason, Effect, Queue};
+use crate::broker::queue::{DeathReason, Effect};
 
 #[derive(Debug)]
 pub(in crate::broker::queue) struct PendingDeletion {
@@ -36,58 +37,47 @@ impl PendingDeletion {
     }
 }
 
-impl Queue {
-    /// Whether the queue has agreed to its deletion. Its owner must then give it no more commands.
-    #[must_use]
-    pub fn is_closed(&self) -> bool {
-        self.states.store.tables().is_closed()
-    }
+/// Whether the queue is empty before it asks for its deletion.
+pub(in crate::broker::queue) fn keeps_leftovers(core: &Core) -> bool {
+    core.options.durable && core.options.dead_letters && core.options.settings.expires_ms.is_some()
+}
 
-    /// Whether the queue is empty before it asks for its deletion.
-    #[must_use]
-    pub fn keeps_leftovers(&self) -> bool {
-        self.options.durable && self.options.dead_letters && self.options.settings.expires_ms.is_some()
+/// Hands over the next leftovers like dead letters. The command for their arrival continues with further ones.
+pub(in crate::broker::queue) fn give_up_leftovers(core: &mut Core, now_ms: u64, effects: &mut Vec<Effect>) {
+    if !keeps_leftovers(core) || core.are_deliveries_recovering || may_have_overdue_dead_letters(core, now_ms)
+    {
+        return;
     }
-
-    /// Hands over the next leftovers like dead letters. The command for their arrival continues with further ones.
-    pub(in crate::broker::queue) fn give_up_leftovers(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        if !self.keeps_leftovers()
-            || self.are_deliveries_recovering
-            || self.may_have_overdue_dead_letters(now_ms)
-        {
+    for _ in 0..MESSAGES_PER_STEP {
+        if core.dead_letters.must_wait(&core.states) {
             return;
         }
-        for _ in 0..MESSAGES_PER_STEP {
-            if self.dead_letters.must_wait(&self.states) {
-                return;
-            }
-            let next = self.states.next_ready().or_else(|| self.states.end_first_retry(0..u64::MAX, effects));
-            let Some((_, seq)) = next else { return };
-            self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::QueueExpired, effects);
-        }
+        let next = core.states.next_ready().or_else(|| core.states.end_first_retry(0..u64::MAX, effects));
+        let Some((_, seq)) = next else { return };
+        core.dead_letters.remove_ready(&mut core.states, seq, DeathReason::QueueExpired, effects);
     }
+}
 
-    /// Requests the pending deletion if its dead letters have arrived.
-    pub(in crate::broker::queue) fn continue_deletion(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let Some(mut deletion) = self.pending_deletion.take() else { return };
-        let are_known = deletion.has_started() || !self.may_have_overdue_dead_letters(now_ms);
-        let has_leftovers = self.keeps_leftovers() && self.states.store.alive() > 0;
-        if are_known && !has_leftovers && deletion.advance(&self.states) {
-            // The queue expires again if the request has no effect.
-            self.last_used_ms = now_ms;
-            effects.push(deletion.effect);
-        } else {
-            self.pending_deletion = Some(deletion);
-        }
+/// Requests the pending deletion if its dead letters have arrived.
+pub(in crate::broker::queue) fn advance(core: &mut Core, now_ms: u64, effects: &mut Vec<Effect>) {
+    let Some(mut deletion) = core.pending_deletion.take() else { return };
+    let are_known = deletion.has_started() || !may_have_overdue_dead_letters(core, now_ms);
+    let has_leftovers = keeps_leftovers(core) && core.states.store.alive() > 0;
+    if are_known && !has_leftovers && deletion.advance(&core.states) {
+        // The queue expires again if the request has no effect.
+        core.last_used_ms = now_ms;
+        effects.push(deletion.effect);
+    } else {
+        core.pending_deletion = Some(deletion);
     }
+}
 
-    /// Whether messages may still be ready although they have expired or exceed a limit. They wait for a later step
-    /// or for their chunk.
-    fn may_have_overdue_dead_letters(&self, now_ms: u64) -> bool {
-        self.options.dead_letters
-            && (self.has_overdue_messages
-                || self.is_outpaced()
-                || self.due_loading.is_behind(now_ms)
-                || self.states.store.segments().any(|segment| segment.is_loading() && segment.must_be_read()))
-    }
+/// Whether messages may still be ready although they have expired or exceed a limit. They wait for a later step
+/// or for their chunk.
+fn may_have_overdue_dead_letters(core: &Core, now_ms: u64) -> bool {
+    core.options.dead_letters
+        && (core.has_overdue_messages
+            || core.is_outpaced()
+            || core.due_loading.is_behind(now_ms)
+            || core.states.store.segments().any(|segment| segment.is_loading() && segment.must_be_read()))
 }

@@ -15,13 +15,15 @@ use super::producers::sequence_of;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::deduplication::Id;
 use crate::broker::maps::{Map, Set};
-use crate::broker::queue::kinds::TenantShares;
+use crate::broker::queue::SeqRange;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::incoming::{charges, duplicates, producers};
+use crate::broker::queue::kinds::waiting::half_messages;
+use crate::broker::queue::kinds::{Kind, TenantShares};
 use crate::broker::queue::store::NameHash;
-use crate::broker::queue::{Queue, SeqRange};
 use crate::broker::role::QueueRole;
 use crate::broker::seq_set::SeqSet;
-use crate::broker::source::Source;
-use crate::broker::source::{Rules, WhenFull};
+use crate::broker::source::{Rules, Source, WhenFull};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::broker::queue) enum Verdict {
@@ -53,10 +55,10 @@ impl Claims {
     }
 
     /// Whether a message of the batch repeats a claimed ID or number.
-    pub(in crate::broker::queue) fn are_repeated_in(&self, queue: &Queue, batch: &Batch) -> bool {
+    pub(in crate::broker::queue) fn are_repeated_in(&self, core: &Core, batch: &Batch) -> bool {
         !self.is_empty()
             && batch::messages(&batch.records).any(|message| {
-                queue.id_of(&message).is_some_and(|id| self.ids.contains_key(&id))
+                duplicates::id_of(core, &message).is_some_and(|id| self.ids.contains_key(&id))
                     || sequence_of(&message).is_ok_and(|(name, number)| self.has_number(name, number))
                     || !self.half_messages.is_empty()
                         && NameHash::of(&message).is_some_and(|hash| self.half_messages.contains(&hash))
@@ -70,7 +72,7 @@ impl Claims {
 
 /// Judges consecutive messages as if it had stored those that it accepts.
 pub(in crate::broker::queue) struct Gate<'q> {
-    queue: &'q Queue,
+    core: &'q Core,
     rules: Rules,
     now_ms: u64,
     /// Messages that the same transaction removes.
@@ -85,70 +87,66 @@ pub(in crate::broker::queue) struct Gate<'q> {
     claims: Claims,
 }
 
-impl Queue {
-    /// Whether a gate could do anything but accept.
-    #[inline]
-    pub(in crate::broker::queue) fn has_checks(&self, source: Source) -> bool {
-        self.options.drops_duplicates()
-            || self.options.role == QueueRole::Retained
-            || self.may_refuse(source)
-            || self.states.limits().charges().is_some()
-    }
+/// Whether a gate could do anything but accept.
+#[inline]
+pub(in crate::broker::queue) fn has_checks(core: &Core, source: Source) -> bool {
+    core.options.drops_duplicates()
+        || core.options.role == QueueRole::Retained
+        || may_refuse(core, source)
+        || core.states.limits().charges().is_some()
+}
 
-    /// Whether a length limit can refuse messages of this source.
-    #[inline]
-    fn may_refuse(&self, source: Source) -> bool {
-        match source.rules().when_full {
-            WhenFull::Overflow => self.states.limits().may_reject(),
-            WhenFull::Refuse => {
-                self.options.settings.max_length.or(self.options.settings.max_length_bytes).is_some()
-                    && !self.options.is_stream()
-            }
-            WhenFull::Store => false,
+/// Whether a length limit can refuse messages of this source.
+#[inline]
+fn may_refuse(core: &Core, source: Source) -> bool {
+    match source.rules().when_full {
+        WhenFull::Overflow => core.states.limits().may_reject(),
+        WhenFull::Refuse => {
+            core.options.settings.max_length.or(core.options.settings.max_length_bytes).is_some()
+                && !core.options.is_stream()
         }
+        WhenFull::Store => false,
     }
+}
 
-    /// `producers_max` is the result of [`Self::make_room_for_producers`].
-    pub(in crate::broker::queue) fn gate<'q>(
-        &'q self,
-        source: Source,
-        producers_max: u64,
-        settled: &'q [SeqRange],
-        now_ms: u64,
-    ) -> Gate<'q> {
-        let (rules, may_reject) = (source.rules(), self.states.limits().may_reject());
-        let usage = self.may_refuse(source).then(|| match may_reject {
-            true => {
-                let ((count, bytes), charged) =
-                    (self.states.usage_with_reservations(), self.charged_dead_letters());
-                (count.saturating_add(charged.messages), bytes.saturating_add(charged.bytes))
-            }
-            // With `drop-head` an estimate that is too low would lose messages. So the queue counts as full while some
-            // of them are not counted or still migrating.
-            false => self
-                .states
-                .usage_with_claims()
-                .filter(|_| !self.options.awaits_older_messages())
-                .unwrap_or((u64::MAX, u64::MAX)),
-        });
-        let tenants = self
-            .kind
-            .tenants()
-            .filter(|_| rules.limits_tenants && may_reject)
-            .zip(self.options.settings.max_length);
-        let shares = tenants.map(|(tenants, limit)| tenants.shares(&self.states, limit));
-        let producer_room = producers_max.saturating_sub(self.states.store.tables().producers().count());
-        Gate {
-            queue: self,
-            rules,
-            now_ms,
-            settled,
-            usage,
-            shares,
-            room_bytes: self.room_bytes(),
-            producer_room,
-            claims: Claims::default(),
+/// `producers_max` is the result of `producers::make_room`.
+pub(in crate::broker::queue) fn gate<'q>(
+    core: &'q Core,
+    kind: &'q Kind,
+    source: Source,
+    producers_max: u64,
+    settled: &'q [SeqRange],
+    now_ms: u64,
+) -> Gate<'q> {
+    let (rules, may_reject) = (source.rules(), core.states.limits().may_reject());
+    let usage = may_refuse(core, source).then(|| match may_reject {
+        true => {
+            let ((count, bytes), charged) =
+                (core.states.usage_with_reservations(), charges::charged_dead_letters(core));
+            (count.saturating_add(charged.messages), bytes.saturating_add(charged.bytes))
         }
+        // With `drop-head` an estimate that is too low would lose messages. So the queue counts as full while some
+        // of them are not counted or still migrating.
+        false => core
+            .states
+            .usage_with_claims()
+            .filter(|_| !core.options.awaits_older_messages())
+            .unwrap_or((u64::MAX, u64::MAX)),
+    });
+    let tenants =
+        kind.tenants().filter(|_| rules.limits_tenants && may_reject).zip(core.options.settings.max_length);
+    let shares = tenants.map(|(tenants, limit)| tenants.shares(&core.states, limit));
+    let producer_room = producers_max.saturating_sub(core.states.store.tables().producers().count());
+    Gate {
+        core,
+        rules,
+        now_ms,
+        settled,
+        usage,
+        shares,
+        room_bytes: charges::room_bytes(core),
+        producer_room,
+        claims: Claims::default(),
     }
 }
 
@@ -169,18 +167,18 @@ impl Gate<'_> {
     }
 
     pub(in crate::broker::queue) fn judge(&mut self, message: &Message<'_>) -> Verdict {
-        let (queue, options) = (self.queue, &self.queue.options);
+        let (core, options) = (self.core, &self.core.options);
         let checks_numbers = self.rules.drops_duplicates && options.features().producers.is_some();
         let sequence = checks_numbers.then(|| sequence_of(message).ok()).flatten();
         if let Some(verdict) = sequence.and_then(|(name, number)| self.judge_number(message, name, number)) {
             return verdict;
         }
-        let id = self.rules.drops_duplicates.then(|| queue.id_of(message)).flatten();
+        let id = self.rules.drops_duplicates.then(|| duplicates::id_of(core, message)).flatten();
         // The first resolution of a half message is final, so a second one with its ID could never be resolved. That is
         // also true if an operator brings it.
         let half = options.features().transactions.as_ref().and_then(|_| NameHash::of(message));
         let is_repeated_half =
-            |hash| self.claims.half_messages.contains(&hash) || queue.knows_half_message(hash);
+            |hash| self.claims.half_messages.contains(&hash) || half_messages::knows_half_message(core, hash);
         let is_durable = options.durable && message.persistent;
         let verdict = if id.as_ref().is_some_and(|id| self.is_repeated_id(message, id, is_durable))
             || half.is_some_and(is_repeated_half)
@@ -205,8 +203,8 @@ impl Gate<'_> {
     }
 
     fn judge_number(&self, message: &Message<'_>, name: &[u8], number: u64) -> Option<Verdict> {
-        if self.claims.has_number(name, number) || self.queue.has_number(name, number) {
-            return (!self.queue.options.is_returning(message)).then_some(Verdict::RepeatedNumber);
+        if self.claims.has_number(name, number) || producers::has_number(self.core, name, number) {
+            return (!self.core.options.is_returning(message)).then_some(Verdict::RepeatedNumber);
         }
         let has_no_room = self.producer_room == 0 && self.rules.when_full != WhenFull::Store;
         (has_no_room && self.is_new_producer(name)).then_some(Verdict::TooManyProducers)
@@ -214,7 +212,7 @@ impl Gate<'_> {
 
     fn is_new_producer(&self, name: &[u8]) -> bool {
         !self.claims.numbers.contains_key(name)
-            && self.queue.states.store.tables().producers().get(name).is_none()
+            && self.core.states.store.tables().producers().get(name).is_none()
     }
 
     fn claim_number(&mut self, name: &[u8], number: u64) {
@@ -228,16 +226,20 @@ impl Gate<'_> {
     /// A persistent message is no duplicate of a transient one: its confirm promises that it survives a restart, which
     /// the first copy would not.
     fn is_repeated_id(&self, message: &Message<'_>, id: &Id, is_durable: bool) -> bool {
-        let first =
-            self.claims.ids.get(id).copied().or_else(|| self.queue.find_id(id, self.settled, self.now_ms));
+        let first = self
+            .claims
+            .ids
+            .get(id)
+            .copied()
+            .or_else(|| duplicates::find_id(self.core, id, self.settled, self.now_ms));
         first.is_some_and(|is_first_durable| is_first_durable || !is_durable)
-            && !self.queue.options.is_returning(message)
+            && !self.core.options.is_returning(message)
     }
 
     fn judge_limits(&mut self, message: &Message<'_>) -> Verdict {
         let Some((count, bytes)) = self.usage else { return Verdict::Accepted };
         let with_message = (count.saturating_add(1), bytes.saturating_add(message.body.len() as u64));
-        if self.queue.states.limits().exceeded_by(with_message.0, with_message.1) {
+        if self.core.states.limits().exceeded_by(with_message.0, with_message.1) {
             return Verdict::Full;
         }
         if self.shares.as_mut().is_some_and(|shares| !shares.take(message)) {

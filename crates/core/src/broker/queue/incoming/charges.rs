@@ -5,7 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::queue::Queue;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::incoming::duplicates;
 
 /// Dead letters whose bodies are measured to estimate the size of all that are in flight.
 const SAMPLED_DEAD_LETTERS: usize = 64;
@@ -50,64 +51,52 @@ pub struct Charges {
     pub dead_letters: Option<Usage>,
 }
 
-impl Queue {
-    /// Sets the charges for the next commands. Returns what the commands before have left of theirs.
-    pub fn replace_charges(&mut self, charges: Option<Charges>) -> Option<Charges> {
-        std::mem::replace(self.states.charges_mut(), charges.map(Box::new)).map(|before| *before)
-    }
+/// Sets the charges for the next commands.
+pub(in crate::broker::queue) fn replace_charges(
+    core: &mut Core,
+    charges: Option<Charges>,
+) -> Option<Charges> {
+    std::mem::replace(core.states.charges_mut(), charges.map(Box::new)).map(|before| *before)
+}
 
-    /// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages
-    /// in any state, those of transactions, message IDs, and the names of producers and stream consumers.
-    /// The work grows with the number of segments.
-    #[must_use]
-    pub fn stored_bytes(&self) -> u64 {
-        let store = &self.states.store;
-        let names = match store.has_tables() {
-            true => store.tables().producers().count() + store.tables().offsets().len() as u64,
-            false => 0,
-        };
-        store.stored_bytes() + self.id_bytes() as u64 + names * NAME_BYTES
-    }
+/// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages in any state, those of transactions, message IDs, and the names of producers and stream consumers.
+pub(in crate::broker::queue) fn stored_bytes(core: &Core) -> u64 {
+    let store = &core.states.store;
+    let names = match store.has_tables() {
+        true => store.tables().producers().count() + store.tables().offsets().len() as u64,
+        false => 0,
+    };
+    store.stored_bytes() + duplicates::id_bytes(core) as u64 + names * NAME_BYTES
+}
 
-    /// Returns the number of messages in any state, and a counter that rises with the size of each new record. They tell
-    /// the caller when [`Self::stored_bytes`] is worth another call.
-    #[must_use]
-    #[inline]
-    pub fn growth(&self) -> (u64, u64) {
-        (self.states.store.alive(), self.states.store.appended_bytes())
+/// Returns the dead letters that have not left the queue yet.
+pub(in crate::broker::queue) fn dead_letters_in_flight(core: &Core) -> Usage {
+    let messages = core.states.dead_letter_count();
+    if messages == 0 {
+        return Usage::default();
     }
+    let sample = core.states.withheld().iter().rev().take(SAMPLED_DEAD_LETTERS);
+    let lengths = sample.filter_map(|seq| Some(core.states.store.segment_of(*seq)?.body_length(*seq)));
+    let (count, bytes) = lengths.fold((0, 0), |(count, bytes), length| (count + 1, bytes + length));
+    Usage { messages, bytes: messages.saturating_mul(bytes) / u64::max(count, 1) }
+}
 
-    /// Returns the dead letters that have not left the queue yet. Their size is an estimate if there are many.
-    #[must_use]
-    pub fn dead_letters_in_flight(&self) -> Usage {
-        let messages = self.states.dead_letter_count();
-        if messages == 0 {
-            return Usage::default();
-        }
-        let sample = self.states.withheld().iter().rev().take(SAMPLED_DEAD_LETTERS);
-        let lengths = sample.filter_map(|seq| Some(self.states.store.segment_of(*seq)?.body_length(*seq)));
-        let (count, bytes) = lengths.fold((0, 0), |(count, bytes), length| (count + 1, bytes + length));
-        Usage { messages, bytes: messages.saturating_mul(bytes) / u64::max(count, 1) }
-    }
+/// Returns the dead letters that count towards the length limits of a queue with `reject-publish`.
+///
+/// Those in flight count too, or a burst with a time to live of 0 would pass before the first had arrived. A message
+/// is in both places for a moment, so the larger number applies and not the sum.
+pub(in crate::broker::queue) fn charged_dead_letters(core: &Core) -> Usage {
+    let waiting = core.states.limits().charges().and_then(|charges| charges.dead_letters);
+    waiting.map_or_else(Usage::default, |waiting| waiting.combine(dead_letters_in_flight(core), u64::max))
+}
 
-    /// Returns the dead letters that count towards the length limits of a queue with `reject-publish`.
-    ///
-    /// Those in flight count too, or a burst with a time to live of 0 would pass before the first had arrived. A message
-    /// is in both places for a moment, so the larger number applies and not the sum.
-    pub(in crate::broker::queue) fn charged_dead_letters(&self) -> Usage {
-        let waiting = self.states.limits().charges().and_then(|charges| charges.dead_letters);
-        waiting
-            .map_or_else(Usage::default, |waiting| waiting.combine(self.dead_letters_in_flight(), u64::max))
-    }
+/// Returns how many bytes of new records the charges allow.
+pub(in crate::broker::queue) fn room_bytes(core: &Core) -> u64 {
+    core.states.limits().charges().map_or(u64::MAX, |charges| charges.room_bytes)
+}
 
-    /// Returns how many bytes of new records the charges allow.
-    pub(in crate::broker::queue) fn room_bytes(&self) -> u64 {
-        self.states.limits().charges().map_or(u64::MAX, |charges| charges.room_bytes)
-    }
-
-    pub(in crate::broker::queue) fn use_room(&mut self, bytes: usize) {
-        if let Some(charges) = self.states.charges_mut() {
-            charges.room_bytes = charges.room_bytes.saturating_sub(bytes as u64);
-        }
+pub(in crate::broker::queue) fn use_room(core: &mut Core, bytes: usize) {
+    if let Some(charges) = core.states.charges_mut() {
+        charges.room_bytes = charges.room_bytes.saturating_sub(bytes as u64);
     }
 }

@@ -10,9 +10,10 @@ use super::admission::Verdict;
 use crate::broker::arguments::SequenceMode;
 use crate::broker::batch::{self, Batch, Message};
 use crate::broker::maps::{Map, Set};
+use crate::broker::queue::core::Core;
 use crate::broker::queue::operators::operations::first_by_key;
 use crate::broker::queue::store::{Change, Producer, Producers};
-use crate::broker::queue::{Effect, Notice, Queue};
+use crate::broker::queue::{Effect, Notice};
 use crate::broker::report_timer::ReportTimer;
 use crate::broker::source::Source;
 use crate::protocol::{properties, table};
@@ -152,243 +153,231 @@ pub(in crate::broker::queue) fn sequence_of<'a>(message: &Message<'a>) -> Result
     name.flatten().zip(number.flatten()).ok_or_else(|| name.is_some() || number.is_some())
 }
 
-impl Queue {
-    fn known_producers(&self) -> &Producers {
-        self.states.store.tables().producers()
-    }
+fn known_producers(core: &Core) -> &Producers {
+    core.states.store.tables().producers()
+}
 
-    fn watch(&mut self) -> &mut ProducerWatch {
-        self.producers.get_or_insert_default()
-    }
+fn watch(core: &mut Core) -> &mut ProducerWatch {
+    core.producers.get_or_insert_default()
+}
 
-    /// Follows the options, after a recovery or a change of the policy.
-    pub(in crate::broker::queue) fn configure_producers(&mut self, now_ms: u64) {
-        if self.options.features().producers.is_none() {
-            self.producers = None;
-            if self.known_producers().count() > 0 {
-                self.states.store.record(&Change::ForgetProducers);
-            }
-            return;
+/// Follows the options, after a recovery or a change of the policy.
+pub(in crate::broker::queue) fn configure(core: &mut Core, now_ms: u64) {
+    if core.options.features().producers.is_none() {
+        core.producers = None;
+        if known_producers(core).count() > 0 {
+            core.states.store.record(&Change::ForgetProducers);
         }
-        let with_gaps = self
-            .known_producers()
-            .iter()
-            .filter(|(_, it)| self.options.detects_gaps() && it.missing_count() > 0);
-        let with_gaps = with_gaps.map(|(name, _)| name.to_vec()).collect();
-        let watch = self.watch();
-        watch.with_new_gaps = with_gaps;
-        // The previous leader may not have reported the last ones.
-        watch.gaps_checked_ms = watch.gaps_checked_ms.max(now_ms.saturating_sub(GAP_AGE_MS));
+        return;
     }
+    let with_gaps =
+        known_producers(core).iter().filter(|(_, it)| core.options.detects_gaps() && it.missing_count() > 0);
+    let with_gaps = with_gaps.map(|(name, _)| name.to_vec()).collect();
+    let watch = watch(core);
+    watch.with_new_gaps = with_gaps;
+    // The previous leader may not have reported the last ones.
+    watch.gaps_checked_ms = watch.gaps_checked_ms.max(now_ms.saturating_sub(GAP_AGE_MS));
+}
 
-    /// Whether a message with this number of a producer is a repetition.
-    pub(in crate::broker::queue) fn has_number(&self, name: &[u8], number: u64) -> bool {
-        let only_rises =
-            self.options.features().producers.is_some_and(|it| it.mode == SequenceMode::Increasing);
-        let has =
-            |known: &Producer| if only_rises { known.has_passed(number) } else { known.has_received(number) };
-        self.known_producers().get(name).is_some_and(has)
-    }
+/// Whether a message with this number of a producer is a repetition.
+pub(in crate::broker::queue) fn has_number(core: &Core, name: &[u8], number: u64) -> bool {
+    let only_rises = core.options.features().producers.is_some_and(|it| it.mode == SequenceMode::Increasing);
+    let has =
+        |known: &Producer| if only_rises { known.has_passed(number) } else { known.has_received(number) };
+    known_producers(core).get(name).is_some_and(has)
+}
 
-    /// Forgets long unseen producers if the batch has new ones that would exceed the limit. Returns the number of
-    /// producers that the queue may have. It stays above a limit that a policy has lowered, until enough are unseen.
-    pub(in crate::broker::queue) fn make_room_for_producers(
-        &mut self,
-        source: Source,
-        batch: &Batch,
-        now_ms: u64,
-    ) -> u64 {
-        let Some(settings) = self.options.features().producers.filter(|_| source.rules().drops_duplicates)
-        else {
-            return 0;
-        };
-        let count = self.known_producers().count();
-        let count_max = settings.producers_max.max(count);
-        if count + u64::from(batch.count) > count_max {
-            let names: Set<_> =
-                batch::messages(&batch.records).filter_map(|it| Some(sequence_of(&it).ok()?.0)).collect();
-            let new = names.iter().filter(|name| self.known_producers().get(name).is_none()).count() as u64;
-            while self.known_producers().count() + new > count_max
-                && let Some(name) = self.next_unseen(now_ms)
-            {
-                if names.contains(&name[..]) {
-                    let seen = Change::Sequences {
-                        producer: name,
-                        numbers: Vec::new(),
-                        duplicates: 0,
-                        at_ms: now_ms,
-                    };
-                    self.states.store.record(&seen);
-                } else {
-                    self.forget_producer(name);
-                }
-            }
-        }
-        count_max
-    }
-
-    fn next_unseen(&mut self, now_ms: u64) -> Option<Vec<u8>> {
-        let (producers, watch) = (self.states.store.tables().producers(), self.producers.as_mut()?);
-        let free_at_ms = |producer: &Producer| producer.last_seen_ms() + UNSEEN_MS_MIN;
-        loop {
-            if watch.unseen.is_empty() && now_ms >= watch.search_at_ms {
-                let mut oldest =
-                    first_by_key(producers.iter(), UNSEEN_SEARCHED, |(_, producer)| free_at_ms(producer));
-                let free = oldest.partition_point(|(_, producer)| free_at_ms(producer) <= now_ms);
-                watch.search_at_ms =
-                    oldest.get(free).map_or(0, |(_, producer)| free_at_ms(producer).max(now_ms + 1000));
-                watch.unseen = oldest.drain(..free).rev().map(|(name, _)| name.to_vec()).collect();
-            }
-            let name = watch.unseen.pop()?;
-            if producers.get(&name).is_some_and(|producer| free_at_ms(producer) <= now_ms) {
-                return Some(name);
-            }
-        }
-    }
-
-    /// Returns false if the producer is unknown.
-    pub(in crate::broker::queue) fn forget_producer(&mut self, name: Vec<u8>) -> bool {
-        let is_known = self.known_producers().get(&name).is_some();
-        if is_known {
-            self.states.store.record(&Change::ForgetProducer(name));
-        }
-        is_known
-    }
-
-    /// Adds the changes for the sequence numbers of messages with one verdict.
-    ///
-    /// The number of a message that repeats an ID counts as received, because it is not missing. A refused message
-    /// leaves no number, but keeps its producer from being forgotten.
-    pub(in crate::broker::queue) fn add_sequence_changes(
-        &mut self,
-        source: Source,
-        run: &Batch,
-        verdict: Verdict,
-        now_ms: u64,
-        changes: &mut Vec<Change>,
-    ) {
-        if self.options.features().producers.is_none() || !source.rules().drops_duplicates {
-            return;
-        }
-        for message in batch::messages(&run.records) {
-            let (name, number) = match sequence_of(&message) {
-                Ok(sequence) => sequence,
-                Err(is_invalid) => {
-                    self.watch().stats.invalid += u64::from(is_invalid);
-                    continue;
-                }
-            };
-            if verdict == Verdict::TooManyProducers {
-                self.count_refused_producer(&message, 1, now_ms);
-                continue;
-            }
-            let is_seen =
-                || self.known_producers().get(name).is_none_or(|known| known.last_seen_ms() >= now_ms);
-            if matches!(verdict, Verdict::Full | Verdict::AboveShare | Verdict::NoRoom) && is_seen() {
-                continue;
-            }
-            if !matches!(changes.last(), Some(Change::Sequences { producer, .. }) if producer == name) {
-                changes.push(Change::Sequences {
-                    producer: name.to_vec(),
-                    numbers: Vec::new(),
-                    duplicates: 0,
-                    at_ms: now_ms,
-                });
-            }
-            let Some(Change::Sequences { numbers, duplicates, .. }) = changes.last_mut() else { continue };
-            match (verdict, numbers.last_mut()) {
-                (Verdict::RepeatedNumber, _) => *duplicates += 1,
-                (Verdict::Full | Verdict::AboveShare | Verdict::NoRoom | Verdict::TooManyProducers, _) => {}
-                (_, Some((first, count))) if *first + *count == number => *count += 1,
-                (Verdict::Accepted | Verdict::RepeatedId, _) => numbers.push((number, 1)),
-            }
-        }
-    }
-
-    /// Counts `count` messages that are refused because the producer of `message` exceeds the limit.
-    pub(in crate::broker::queue) fn count_refused_producer(
-        &mut self,
-        message: &Message<'_>,
-        count: u32,
-        now_ms: u64,
-    ) {
-        let watch = self.watch();
-        watch.stats.refused += u64::from(count);
-        watch.stats.refused_reason.get_or_insert_with(|| TOO_MANY_PRODUCERS.to_owned());
-        if let Ok((name, _)) = sequence_of(message)
-            && watch.refusal_reports.is_due(now_ms)
+/// Forgets long unseen producers if the batch has new ones that would exceed the limit. Returns the number of
+/// producers that the queue may have. It stays above a limit that a policy has lowered, until enough are unseen.
+pub(in crate::broker::queue) fn make_room(
+    core: &mut Core,
+    source: Source,
+    batch: &Batch,
+    now_ms: u64,
+) -> u64 {
+    let Some(settings) = core.options.features().producers.filter(|_| source.rules().drops_duplicates) else {
+        return 0;
+    };
+    let count = known_producers(core).count();
+    let count_max = settings.producers_max.max(count);
+    if count + u64::from(batch.count) > count_max {
+        let names: Set<_> =
+            batch::messages(&batch.records).filter_map(|it| Some(sequence_of(&it).ok()?.0)).collect();
+        let new = names.iter().filter(|name| known_producers(core).get(name).is_none()).count() as u64;
+        while known_producers(core).count() + new > count_max
+            && let Some(name) = next_unseen(core, now_ms)
         {
-            watch.refusal =
-                Some(Notice::ProducerRefused(String::from_utf8_lossy(name).into_owned(), TOO_MANY_PRODUCERS));
+            if names.contains(&name[..]) {
+                let seen =
+                    Change::Sequences { producer: name, numbers: Vec::new(), duplicates: 0, at_ms: now_ms };
+                core.states.store.record(&seen);
+            } else {
+                forget(core, name);
+            }
         }
     }
+    count_max
+}
 
-    /// Counts the duplicates among applied changes, and looks for gaps and for names that connections share.
-    pub(in crate::broker::queue) fn note_sequences(
-        &mut self,
-        changes: &[Change],
-        connection: u32,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(watch) = &mut self.producers else { return };
-        for change in changes {
-            let Change::Sequences { producer, numbers, duplicates, at_ms } = change else { continue };
-            watch.stats.duplicates += duplicates;
-            if numbers.is_empty() {
+fn next_unseen(core: &mut Core, now_ms: u64) -> Option<Vec<u8>> {
+    let (producers, watch) = (core.states.store.tables().producers(), core.producers.as_mut()?);
+    let free_at_ms = |producer: &Producer| producer.last_seen_ms() + UNSEEN_MS_MIN;
+    loop {
+        if watch.unseen.is_empty() && now_ms >= watch.search_at_ms {
+            let mut oldest =
+                first_by_key(producers.iter(), UNSEEN_SEARCHED, |(_, producer)| free_at_ms(producer));
+            let free = oldest.partition_point(|(_, producer)| free_at_ms(producer) <= now_ms);
+            watch.search_at_ms =
+                oldest.get(free).map_or(0, |(_, producer)| free_at_ms(producer).max(now_ms + 1000));
+            watch.unseen = oldest.drain(..free).rev().map(|(name, _)| name.to_vec()).collect();
+        }
+        let name = watch.unseen.pop()?;
+        if producers.get(&name).is_some_and(|producer| free_at_ms(producer) <= now_ms) {
+            return Some(name);
+        }
+    }
+}
+
+/// Returns false if the producer is unknown.
+pub(in crate::broker::queue) fn forget(core: &mut Core, name: Vec<u8>) -> bool {
+    let is_known = known_producers(core).get(&name).is_some();
+    if is_known {
+        core.states.store.record(&Change::ForgetProducer(name));
+    }
+    is_known
+}
+
+/// Adds the changes for the sequence numbers of messages with one verdict.
+///
+/// The number of a message that repeats an ID counts as received, because it is not missing. A refused message
+/// leaves no number, but keeps its producer from being forgotten.
+pub(in crate::broker::queue) fn add_sequence_changes(
+    core: &mut Core,
+    source: Source,
+    run: &Batch,
+    verdict: Verdict,
+    now_ms: u64,
+    changes: &mut Vec<Change>,
+) {
+    if core.options.features().producers.is_none() || !source.rules().drops_duplicates {
+        return;
+    }
+    for message in batch::messages(&run.records) {
+        let (name, number) = match sequence_of(&message) {
+            Ok(sequence) => sequence,
+            Err(is_invalid) => {
+                watch(core).stats.invalid += u64::from(is_invalid);
                 continue;
             }
-            let newest_gap = || self.states.store.tables().producers().get(producer)?.gaps().next_back();
-            if self.options.detects_gaps() && newest_gap().is_some_and(|(.., since_ms)| since_ms == *at_ms) {
-                watch.with_new_gaps.insert(producer.clone());
-            }
-            if watch.note_sender(producer, connection, now_ms) {
-                let name = String::from_utf8_lossy(producer).into_owned();
-                effects.push(Effect::Notify(Box::new(Notice::SharedProducerName(name))));
-            }
+        };
+        if verdict == Verdict::TooManyProducers {
+            count_refused_producer(core, &message, 1, now_ms);
+            continue;
+        }
+        let is_seen = || known_producers(core).get(name).is_none_or(|known| known.last_seen_ms() >= now_ms);
+        if matches!(verdict, Verdict::Full | Verdict::AboveShare | Verdict::NoRoom) && is_seen() {
+            continue;
+        }
+        if !matches!(changes.last(), Some(Change::Sequences { producer, .. }) if producer == name) {
+            changes.push(Change::Sequences {
+                producer: name.to_vec(),
+                numbers: Vec::new(),
+                duplicates: 0,
+                at_ms: now_ms,
+            });
+        }
+        let Some(Change::Sequences { numbers, duplicates, .. }) = changes.last_mut() else { continue };
+        match (verdict, numbers.last_mut()) {
+            (Verdict::RepeatedNumber, _) => *duplicates += 1,
+            (Verdict::Full | Verdict::AboveShare | Verdict::NoRoom | Verdict::TooManyProducers, _) => {}
+            (_, Some((first, count))) if *first + *count == number => *count += 1,
+            (Verdict::Accepted | Verdict::RepeatedId, _) => numbers.push((number, 1)),
         }
     }
+}
 
-    pub(in crate::broker::queue) fn producer_stats(&self) -> Option<ProducerStats> {
-        let stats = self.producers.as_ref()?.stats.clone();
-        let with_gaps = self.known_producers().iter().take_while(|_| self.options.detects_gaps());
-        let missing = with_gaps.map(|(_, producer)| producer.missing_count()).fold(0, u64::saturating_add);
-        Some(ProducerStats { count: self.known_producers().count(), missing, ..stats })
+/// Counts `count` messages that are refused because the producer of `message` exceeds the limit.
+pub(in crate::broker::queue) fn count_refused_producer(
+    core: &mut Core,
+    message: &Message<'_>,
+    count: u32,
+    now_ms: u64,
+) {
+    let watch = watch(core);
+    watch.stats.refused += u64::from(count);
+    watch.stats.refused_reason.get_or_insert_with(|| TOO_MANY_PRODUCERS.to_owned());
+    if let Ok((name, _)) = sequence_of(message)
+        && watch.refusal_reports.is_due(now_ms)
+    {
+        watch.refusal =
+            Some(Notice::ProducerRefused(String::from_utf8_lossy(name).into_owned(), TOO_MANY_PRODUCERS));
     }
+}
 
-    /// Returns `None` if the queue has no producer sequences.
-    pub(in crate::broker::queue) fn list_producers(
-        &self,
-        count: usize,
-        now_ms: u64,
-        to_unix_ms: &dyn Fn(u64) -> u64,
-    ) -> Option<Vec<ProducerInfo>> {
-        self.producers.as_ref()?;
-        let first = first_by_key(self.known_producers().iter(), count, |(name, producer)| {
-            (Reverse(self.options.detects_gaps().then(|| producer.missing_count())), *name)
-        });
-        first.into_iter().map(|(name, _)| self.describe_producer(name, now_ms, to_unix_ms)).collect()
+/// Counts the duplicates among applied changes, and looks for gaps and for names that connections share.
+pub(in crate::broker::queue) fn note_sequences(
+    core: &mut Core,
+    changes: &[Change],
+    connection: u32,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let Some(watch) = &mut core.producers else { return };
+    for change in changes {
+        let Change::Sequences { producer, numbers, duplicates, at_ms } = change else { continue };
+        watch.stats.duplicates += duplicates;
+        if numbers.is_empty() {
+            continue;
+        }
+        let newest_gap = || core.states.store.tables().producers().get(producer)?.gaps().next_back();
+        if core.options.detects_gaps() && newest_gap().is_some_and(|(.., since_ms)| since_ms == *at_ms) {
+            watch.with_new_gaps.insert(producer.clone());
+        }
+        if watch.note_sender(producer, connection, now_ms) {
+            let name = String::from_utf8_lossy(producer).into_owned();
+            effects.push(Effect::Notify(Box::new(Notice::SharedProducerName(name))));
+        }
     }
+}
 
-    pub(in crate::broker::queue) fn describe_producer(
-        &self,
-        name: &[u8],
-        now_ms: u64,
-        to_unix_ms: &dyn Fn(u64) -> u64,
-    ) -> Option<ProducerInfo> {
-        let (producer, sender) =
-            (self.known_producers().get(name)?, self.producers.as_ref()?.senders.get(name));
-        let connections =
-            |it: &Sender| u8::from(now_ms < it.at_ms + SHARING_MS) + u8::from(now_ms < it.shared_until_ms);
-        Some(ProducerInfo {
-            name: String::from_utf8_lossy(name).into_owned(),
-            highest: producer.end().saturating_sub(1),
-            received: producer.received(),
-            duplicates: producer.duplicates(),
-            missing: producer.gaps().map(|(from, to, _)| (from, to)).collect(),
-            missing_count: if self.options.detects_gaps() { producer.missing_count() } else { 0 },
-            connections: sender.map_or(0, connections),
-            last_seen_ms: to_unix_ms(producer.last_seen_ms()),
-        })
-    }
+pub(in crate::broker::queue) fn stats(core: &Core) -> Option<ProducerStats> {
+    let stats = core.producers.as_ref()?.stats.clone();
+    let with_gaps = known_producers(core).iter().take_while(|_| core.options.detects_gaps());
+    let missing = with_gaps.map(|(_, producer)| producer.missing_count()).fold(0, u64::saturating_add);
+    Some(ProducerStats { count: known_producers(core).count(), missing, ..stats })
+}
+
+/// Returns `None` if the queue has no producer sequences.
+pub(in crate::broker::queue) fn list(
+    core: &Core,
+    count: usize,
+    now_ms: u64,
+    to_unix_ms: &dyn Fn(u64) -> u64,
+) -> Option<Vec<ProducerInfo>> {
+    core.producers.as_ref()?;
+    let first = first_by_key(known_producers(core).iter(), count, |(name, producer)| {
+        (Reverse(core.options.detects_gaps().then(|| producer.missing_count())), *name)
+    });
+    first.into_iter().map(|(name, _)| describe(core, name, now_ms, to_unix_ms)).collect()
+}
+
+pub(in crate::broker::queue) fn describe(
+    core: &Core,
+    name: &[u8],
+    now_ms: u64,
+    to_unix_ms: &dyn Fn(u64) -> u64,
+) -> Option<ProducerInfo> {
+    let (producer, sender) = (known_producers(core).get(name)?, core.producers.as_ref()?.senders.get(name));
+    let connections =
+        |it: &Sender| u8::from(now_ms < it.at_ms + SHARING_MS) + u8::from(now_ms < it.shared_until_ms);
+    Some(ProducerInfo {
+        name: String::from_utf8_lossy(name).into_owned(),
+        highest: producer.end().saturating_sub(1),
+        received: producer.received(),
+        duplicates: producer.duplicates(),
+        missing: producer.gaps().map(|(from, to, _)| (from, to)).collect(),
+        missing_count: if core.options.detects_gaps() { producer.missing_count() } else { 0 },
+        connections: sender.map_or(0, connections),
+        last_seen_ms: to_unix_ms(producer.last_seen_ms()),
+    })
 }

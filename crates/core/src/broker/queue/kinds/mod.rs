@@ -11,21 +11,25 @@
 //!
 //! `holders` has the consumers and deliveries of all kinds.
 
-mod holders;
-mod in_order;
+pub(super) mod holders;
+pub(super) mod in_order;
 mod keyed;
-mod retained;
-mod stream;
-mod waiting;
+pub(super) mod retained;
+pub(super) mod stream;
+pub(super) mod waiting;
 
 use serde::{Deserialize, Serialize};
 
 use super::states::MessageStates;
-use super::store::SegmentPosition;
-use super::store::{Change, Layout};
-use super::{ConsumerId, DeathReason, Effect, ProducerStats, Queue};
-use super::{LastReader, Options};
+use super::store::{Change, Layout, SegmentPosition};
+use super::{ConsumerId, DeathReason, Effect, LastReader, Options, ProducerStats};
 use crate::broker::batch::{self, Batch, Message};
+use crate::broker::queue::core::Core;
+use crate::broker::queue::deletion::grace_period;
+use crate::broker::queue::incoming::{duplicates, producers};
+use crate::broker::queue::kinds::waiting::half_messages;
+use crate::broker::queue::migration;
+use crate::broker::queue::transactions::{commits, promises};
 use crate::broker::role::QueueRole;
 use crate::broker::trace::Event;
 pub(super) use keyed::TenantShares;
@@ -113,6 +117,177 @@ impl Kind {
     pub(super) fn last_reader(&self, states: &MessageStates, now_ms: u64) -> Option<LastReader> {
         self.stream()?.last_reader(states, now_ms)
     }
+
+    /// Makes the layout and the kind follow the options, after a recovery or a change of the policy.
+    pub(super) fn configure(&mut self, core: &mut Core, now_ms: u64) {
+        configure_layout(core);
+        let (layout, groups) = (core.states.store.layout(), core.options.features().groups.clone());
+        match self {
+            Self::Stream(_) | Self::Waiting(_) => {}
+            _ if layout.is_stream => *self = Self::Stream(Box::default()),
+            _ if core.options.role.serves_exchange() => *self = Self::Waiting(Box::default()),
+            _ if groups.is_none() && layout.tenants.is_none() => {
+                core.states.watch.stop();
+                *self = Self::InOrder;
+            }
+            Self::InOrder => *self = Self::Keyed(Box::default()),
+            Self::Keyed(_) => {}
+        }
+        match self {
+            Self::Keyed(keyed) => {
+                keyed.configure(groups, core.options.features().limits.tenant_rate, &mut core.states, now_ms);
+            }
+            Self::Stream(stream) => stream.configure(core),
+            Self::InOrder | Self::Waiting(_) => {}
+        }
+    }
+
+    /// Delivers ready messages as far as consumers have capacity.
+    #[inline(always)]
+    pub(super) fn serve_consumers(&mut self, core: &mut Core, effects: &mut Vec<Effect>) {
+        if core.has_overdue_messages || core.are_deliveries_recovering {
+            return;
+        }
+        if core.options.is_replaced() {
+            migration::turn_clients_away(core, effects);
+        }
+        core.consumers.begin_round(core.states.unacked());
+        match self {
+            Kind::InOrder => in_order::serve(core, effects),
+            Kind::Keyed(keyed) => keyed.serve(core, effects),
+            // The readers of a stream take their turns once, at the end of the command.
+            Kind::Stream(_) | Kind::Waiting(_) => {}
+        }
+    }
+
+    /// Handles a message whose time has come. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
+    pub(super) fn expire_ready(&mut self, core: &mut Core, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
+        match self {
+            _ if !core.states.is_ready(seq) => {}
+            Kind::Waiting(_) if core.options.role == QueueRole::HalfMessages => {
+                half_messages::check(core, self, seq, now_ms, effects);
+            }
+            Kind::Waiting(_) => {
+                if core.options.replicated {
+                    waiting::log_release(core, seq);
+                }
+                core.dead_letters.remove_ready(&mut core.states, seq, DeathReason::Due, effects);
+            }
+            Kind::InOrder | Kind::Keyed(_) => {
+                core.states.trace(&core.options, Event::Expired, seq, effects);
+                core.dead_letters.remove_ready(&mut core.states, seq, DeathReason::Expired, effects);
+            }
+            Kind::Stream(_) => debug_assert!(false, "only retention removes messages from a stream"),
+        }
+    }
+
+    /// Does the work of features that precedes each command.
+    pub(super) fn before_command(&mut self, core: &mut Core, now_ms: u64) {
+        if core.is_layout_waiting && core.states.store.is_empty() {
+            self.configure(core, now_ms);
+        }
+        if let Some(keyed) = self.keyed_mut() {
+            keyed.set_time(now_ms);
+        }
+        if core.states.store.tables().has_old_outcomes(now_ms) {
+            core.states.store.record(&Change::ForgetOutcomes(now_ms));
+        }
+    }
+
+    /// Does the work of features that follows each command.
+    pub(super) fn after_command(&mut self, core: &mut Core, now_ms: u64, effects: &mut Vec<Effect>) {
+        if let Some(stream) = self.stream_mut() {
+            stream.work(core, core.may_deliver(), now_ms, effects);
+        }
+        if let Some(keyed) = self.keyed_mut() {
+            keyed.update(&mut core.states);
+        }
+        if let Some(watch) = &mut core.producers {
+            watch.report(core.states.store.tables().producers(), now_ms, effects);
+        }
+        core.consumers.throttle.log(&mut core.states.store);
+        if let Some(tenants) = self.tenants_mut() {
+            tenants.limits.log(&mut core.states.store);
+        }
+        promises::ask_about_promises(core, now_ms, effects);
+        duplicates::forget_ids(core, usize::MAX);
+        grace_period::check(core, now_ms);
+    }
+
+    /// Returns when a feature needs the next tick.
+    #[inline]
+    pub(super) fn features_due_at_ms(&self, core: &Core) -> Option<u64> {
+        if !core.has_features() {
+            return None;
+        }
+        let has_keyed_work = self.keyed().is_some_and(KeyedDelivery::has_more) && !core.has_overdue_messages;
+        if core.pending_start.is_some()
+            || has_keyed_work
+            || core.is_layout_waiting && core.states.store.is_empty()
+        {
+            return Some(0);
+        }
+        let stream_ms = self.stream().map(|stream| stream.due_at_ms(core.may_deliver()));
+        stream_ms
+            .into_iter()
+            .chain(self.next_token_ms(core))
+            .chain(promises::next_question_ms(core))
+            .chain(core.consumers.grace_ends_at_ms)
+            .chain(core.producers.as_ref().and_then(|watch| watch.due_at_ms()))
+            .min()
+    }
+
+    /// Returns when a rate limit allows the next delivery, if a message and a consumer are waiting for that.
+    fn next_token_ms(&self, core: &Core) -> Option<u64> {
+        let is_waiting = core.states.ready() > 0 && core.has_ready_consumer() && !core.has_overdue_messages;
+        let of_tenants = || self.tenants()?.limits.next_token_ms();
+        core.consumers.throttle.next_token_ms().or_else(of_tenants).filter(|_| is_waiting)
+    }
+
+    /// Whether a consumer with capacity may get more messages when the queue has done its pending work.
+    pub(super) fn has_slow_messages_for(
+        &self,
+        core: &Core,
+        id: ConsumerId,
+        is_loading: impl FnOnce() -> bool,
+    ) -> bool {
+        core.may_deliver()
+            && match self {
+                Kind::Stream(stream) => stream.is_behind(id, &core.states),
+                Kind::Keyed(keyed) if keyed.has_more() => true,
+                _ => {
+                    core.states.ready() > 0
+                        && (core.has_overdue_messages
+                            || core.states.do_deliveries_await_mark()
+                            || is_loading())
+                }
+            }
+    }
+
+    /// Returns `None` if the queue uses no feature.
+    pub(super) fn feature_stats(
+        &self,
+        core: &Core,
+        now_ms: u64,
+        to_unix_ms: &dyn Fn(u64) -> u64,
+    ) -> Option<Box<FeatureStats>> {
+        let (options, states) = (&core.options, &core.states);
+        let failed = if let Kind::Waiting(failed) = self { Some(&**failed) } else { None };
+        core.has_features().then(|| {
+            Box::new(FeatureStats {
+                stream: self.stream().map(|stream| stream.stats(states, to_unix_ms)),
+                groups: self.groups().map(|groups| groups.stats(states, is_stalled(states, options))),
+                tenants: self.tenants().map(|tenants| tenants.stats(states, now_ms)),
+                producers: producers::stats(core),
+                waiting: options
+                    .role
+                    .serves_exchange()
+                    .then(|| WaitingStats::new(states, failed, to_unix_ms)),
+                is_policy_waiting: core.is_layout_waiting,
+                pending_commits: commits::pending_commits(core),
+            })
+        })
+    }
 }
 
 /// Statistics of the features that a queue uses.
@@ -127,237 +302,46 @@ pub struct FeatureStats {
     pub waiting: Option<WaitingStats>,
     /// A policy has changed tenants or groups, and waits until the queue is empty.
     pub is_policy_waiting: bool,
-    /// See [`Queue::pending_commits`].
+    /// See [`Queue::pending_commits`](crate::broker::queue::Queue::pending_commits).
     pub pending_commits: u64,
 }
 
-impl Queue {
-    /// Whether the queue has tables, may get them, or is in a grace period. Other queues skip a few steps of each command.
-    #[inline]
-    #[must_use]
-    pub fn has_features(&self) -> bool {
-        self.options.uses_features()
-            || self.states.store.has_tables()
-            || self.consumers.grace_ends_at_ms.is_some()
+/// Changes the way in which new messages get their lanes, as far as no order can break.
+///
+/// Order holds only within a lane. Suppose that "created" waits in the queue, a policy adds tenants, and "paid"
+/// arrives for the same tenant. It gets a lane of its own, and is delivered first. The same happens if tenants are
+/// removed, or if a queue begins to respect the priorities that it has ignored for its groups. So these changes wait
+/// until the queue is empty. Ignoring priorities is safe at any time, because new messages then follow all others.
+fn configure_layout(core: &mut Core) {
+    let (settings, current) = (core.options.features(), core.states.store.layout());
+    let ignores_priorities = settings.groups.is_some() && core.options.priorities.is_some();
+    let wanted = Layout {
+        is_stream: settings.stream.is_some(),
+        ignores_priorities,
+        tenants: settings.tenants.clone(),
+    };
+    let mut next = wanted.clone();
+    if !core.states.store.is_empty() {
+        next.ignores_priorities |= current.ignores_priorities;
+        if current.tenants.as_ref().map(|it| &it.key) != wanted.tenants.as_ref().map(|it| &it.key) {
+            next.tenants.clone_from(&current.tenants);
+        }
     }
+    core.is_layout_waiting = next != wanted;
+    if next != *current {
+        core.states.store.record(&Change::Configure(next));
+    }
+}
 
-    /// Makes the layout and the kind follow the options, after a recovery or a change of the policy.
-    pub(super) fn configure_kind(&mut self, now_ms: u64) {
-        self.configure_layout();
-        let (layout, groups) = (self.states.store.layout(), self.options.features().groups.clone());
-        self.kind = match std::mem::take(&mut self.kind) {
-            kind @ (Kind::Stream(_) | Kind::Waiting(_)) => kind,
-            _ if layout.is_stream => Kind::Stream(Box::default()),
-            _ if self.options.role.serves_exchange() => Kind::Waiting(Box::default()),
-            _ if groups.is_none() && layout.tenants.is_none() => {
-                self.states.watch.stop();
-                Kind::InOrder
-            }
-            old => {
-                let mut keyed = if let Kind::Keyed(keyed) = old { keyed } else { Box::default() };
-                keyed.configure(groups, self.options.features().limits.tenant_rate, &mut self.states, now_ms);
-                Kind::Keyed(keyed)
-            }
-        };
-        self.with_stream(Stream::configure);
+/// Returns new messages as this queue stores them: persistent if it stores all, and in a stream without a due time.
+/// A queue that does not store all messages is no stream either, so it may skip this.
+#[inline]
+pub(super) fn adapt_batch(core: &Core, batch: Batch) -> Batch {
+    let messages = batch::messages(&batch.records);
+    if core.options.is_stream() && messages.clone().any(|message| message.due_at_ms.is_some()) {
+        let kept = messages.map(|message| Message { due_at_ms: None, persistent: true, ..message });
+        return Batch { publisher: batch.publisher, ..Batch::of(kept) };
     }
-
-    /// Changes the way in which new messages get their lanes, as far as no order can break.
-    ///
-    /// Order holds only within a lane. Suppose that "created" waits in the queue, a policy adds tenants, and "paid"
-    /// arrives for the same tenant. It gets a lane of its own, and is delivered first. The same happens if tenants are
-    /// removed, or if a queue begins to respect the priorities that it has ignored for its groups. So these changes wait
-    /// until the queue is empty. Ignoring priorities is safe at any time, because new messages then follow all others.
-    fn configure_layout(&mut self) {
-        let (settings, current) = (self.options.features(), self.states.store.layout());
-        let ignores_priorities = settings.groups.is_some() && self.options.priorities.is_some();
-        let wanted = Layout {
-            is_stream: settings.stream.is_some(),
-            ignores_priorities,
-            tenants: settings.tenants.clone(),
-        };
-        let mut next = wanted.clone();
-        if !self.states.store.is_empty() {
-            next.ignores_priorities |= current.ignores_priorities;
-            if current.tenants.as_ref().map(|it| &it.key) != wanted.tenants.as_ref().map(|it| &it.key) {
-                next.tenants.clone_from(&current.tenants);
-            }
-        }
-        self.is_layout_waiting = next != wanted;
-        if next != *current {
-            self.states.store.record(&Change::Configure(next));
-        }
-    }
-
-    /// Returns new messages as this queue stores them: persistent if it stores all, and in a stream without a due time.
-    /// A queue that does not store all messages is no stream either, so it may skip this.
-    #[inline]
-    pub(super) fn adapt_batch(&self, batch: Batch) -> Batch {
-        let messages = batch::messages(&batch.records);
-        if self.options.is_stream() && messages.clone().any(|message| message.due_at_ms.is_some()) {
-            let kept = messages.map(|message| Message { due_at_ms: None, persistent: true, ..message });
-            return Batch { publisher: batch.publisher, ..Batch::of(kept) };
-        }
-        drop(messages);
-        if self.options.stores_all() { batch.into_persistent() } else { batch }
-    }
-
-    /// Delivers ready messages as far as consumers have capacity.
-    #[inline(always)]
-    pub(super) fn serve_consumers(&mut self, effects: &mut Vec<Effect>) {
-        if self.has_overdue_messages || self.are_deliveries_recovering {
-            return;
-        }
-        if self.options.is_replaced() {
-            self.turn_clients_away(effects);
-        }
-        self.consumers.begin_round(self.states.unacked());
-        match self.kind {
-            Kind::InOrder => self.serve_in_order(effects),
-            Kind::Keyed(_) => self.serve_by_key(effects),
-            // The readers of a stream take their turns once, at the end of the command.
-            Kind::Stream(_) | Kind::Waiting(_) => {}
-        }
-    }
-
-    #[inline(never)]
-    fn serve_by_key(&mut self, effects: &mut Vec<Effect>) {
-        let mut kind = std::mem::take(&mut self.kind);
-        kind.keyed_mut().into_iter().for_each(|keyed| keyed.serve(self, effects));
-        self.kind = kind;
-    }
-
-    /// Handles a message whose time has come. Unacknowledged messages do not expire (RabbitMQ: Time-To-Live).
-    pub(super) fn expire_ready(&mut self, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
-        match self.kind {
-            _ if !self.states.is_ready(seq) => {}
-            Kind::Waiting(_) if self.options.role == QueueRole::HalfMessages => {
-                self.check_half_message(seq, now_ms, effects);
-            }
-            Kind::Waiting(_) => {
-                if self.options.replicated {
-                    self.log_release(seq);
-                }
-                self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Due, effects);
-            }
-            Kind::InOrder | Kind::Keyed(_) => {
-                self.states.trace(&self.options, Event::Expired, seq, effects);
-                self.dead_letters.remove_ready(&mut self.states, seq, DeathReason::Expired, effects);
-            }
-            Kind::Stream(_) => debug_assert!(false, "only retention removes messages from a stream"),
-        }
-    }
-
-    /// Does the work of features that precedes each command.
-    pub(super) fn before_command(&mut self, now_ms: u64) {
-        if self.is_layout_waiting && self.states.store.is_empty() {
-            self.configure_kind(now_ms);
-        }
-        if let Some(keyed) = self.kind.keyed_mut() {
-            keyed.set_time(now_ms);
-        }
-        if self.states.store.tables().has_old_outcomes(now_ms) {
-            self.states.store.record(&Change::ForgetOutcomes(now_ms));
-        }
-    }
-
-    /// Does the work of features that follows each command.
-    pub(super) fn after_command(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let may_deliver = self.may_deliver();
-        self.with_stream(|stream, queue| stream.work(queue, may_deliver, now_ms, effects));
-        if let Some(keyed) = self.kind.keyed_mut() {
-            keyed.update(&mut self.states);
-        }
-        if let Some(watch) = &mut self.producers {
-            watch.report(self.states.store.tables().producers(), now_ms, effects);
-        }
-        self.consumers.throttle.log(&mut self.states.store);
-        if let Some(tenants) = self.kind.tenants_mut() {
-            tenants.limits.log(&mut self.states.store);
-        }
-        self.ask_about_promises(now_ms, effects);
-        self.forget_ids(usize::MAX);
-        self.check_grace_period(now_ms);
-    }
-
-    /// Returns when a feature needs the next tick.
-    #[inline]
-    pub(super) fn features_due_at_ms(&self) -> Option<u64> {
-        if !self.has_features() {
-            return None;
-        }
-        let has_keyed_work =
-            self.kind.keyed().is_some_and(KeyedDelivery::has_more) && !self.has_overdue_messages;
-        if self.pending_start.is_some()
-            || has_keyed_work
-            || self.is_layout_waiting && self.states.store.is_empty()
-        {
-            return Some(0);
-        }
-        let stream_ms = self.kind.stream().map(|stream| stream.due_at_ms(self.may_deliver()));
-        stream_ms
-            .into_iter()
-            .chain(self.next_token_ms())
-            .chain(self.next_question_ms())
-            .chain(self.consumers.grace_ends_at_ms)
-            .chain(self.producers.as_ref().and_then(|watch| watch.due_at_ms()))
-            .min()
-    }
-
-    /// Returns when a rate limit allows the next delivery, if a message and a consumer are waiting for that.
-    fn next_token_ms(&self) -> Option<u64> {
-        let is_waiting = self.states.ready() > 0 && self.has_ready_consumer() && !self.has_overdue_messages;
-        let of_tenants = || self.kind.tenants()?.limits.next_token_ms();
-        self.consumers.throttle.next_token_ms().or_else(of_tenants).filter(|_| is_waiting)
-    }
-
-    /// Whether a consumer with capacity may get more messages when the queue has done its pending work.
-    pub(super) fn has_slow_messages_for(&self, id: ConsumerId, is_loading: impl FnOnce() -> bool) -> bool {
-        self.may_deliver()
-            && match &self.kind {
-                Kind::Stream(stream) => stream.is_behind(id, &self.states),
-                Kind::Keyed(keyed) if keyed.has_more() => true,
-                _ => {
-                    self.states.ready() > 0
-                        && (self.has_overdue_messages
-                            || self.states.do_deliveries_await_mark()
-                            || is_loading())
-                }
-            }
-    }
-
-    fn may_deliver(&self) -> bool {
-        !self.options.paused && !self.are_deliveries_recovering
-    }
-
-    /// Lets the stream work on the rest of the queue. Returns `None` if the queue is of another kind.
-    #[inline]
-    fn with_stream<T>(&mut self, work: impl FnOnce(&mut Stream, &mut Self) -> T) -> Option<T> {
-        self.kind.stream()?;
-        let mut kind = std::mem::take(&mut self.kind);
-        let result = kind.stream_mut().map(|stream| work(stream, self));
-        self.kind = kind;
-        result
-    }
-
-    /// Returns `None` if the queue uses no feature. `to_unix_ms` converts times of the node for operators.
-    #[must_use]
-    pub fn feature_stats(&self, now_ms: u64, to_unix_ms: &dyn Fn(u64) -> u64) -> Option<Box<FeatureStats>> {
-        let Self { options, states, kind, .. } = self;
-        let failed = if let Kind::Waiting(failed) = kind { Some(&**failed) } else { None };
-        self.has_features().then(|| {
-            Box::new(FeatureStats {
-                stream: kind.stream().map(|stream| stream.stats(states, to_unix_ms)),
-                groups: kind.groups().map(|groups| groups.stats(states, is_stalled(states, options))),
-                tenants: kind.tenants().map(|tenants| tenants.stats(states, now_ms)),
-                producers: self.producer_stats(),
-                waiting: options
-                    .role
-                    .serves_exchange()
-                    .then(|| WaitingStats::new(states, failed, to_unix_ms)),
-                is_policy_waiting: self.is_layout_waiting,
-                pending_commits: self.pending_commits(),
-            })
-        })
-    }
+    drop(messages);
+    if core.options.stores_all() { batch.into_persistent() } else { batch }
 }

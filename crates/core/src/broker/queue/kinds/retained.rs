@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::batch::{self, Batch};
 use crate::broker::codec;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::store::{Change, Retained};
-use crate::broker::queue::{Effect, Notice, Queue};
+use crate::broker::queue::{Effect, Notice};
 use crate::protocol::translation::{RetainedQuery, matches_filter};
 
 /// The table is in memory, and each checkpoint after a change writes all of it.
@@ -42,70 +43,58 @@ pub struct RetainedMessage {
     pub body: Bytes,
 }
 
-impl Queue {
-    /// A message that does not fit deletes the old one of its key, which a new subscriber would take for the latest.
-    pub(in crate::broker::queue) fn store_retained(
-        &mut self,
-        batch: &Batch,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        for message in batch::messages(&batch.records) {
-            let key = String::from_utf8_lossy(message.routing_key).into_owned();
-            let bytes = key.len() + message.header.len() + message.body.len();
-            let is_kept =
-                !message.body.is_empty() && self.make_room_for_retained(&key, bytes, now_ms, effects);
-            // Copied, because a slice would keep the whole batch in memory.
-            let retained = is_kept.then(|| Retained {
-                header: Bytes::copy_from_slice(message.header),
-                body: Bytes::copy_from_slice(message.body),
-                expires_at_ms: message.due_at_ms,
-            });
-            self.states.store.record(&Change::SetRetained(key, retained.map(Box::new)));
-        }
+/// A message that does not fit deletes the old one of its key, which a new subscriber would take for the latest.
+pub(in crate::broker::queue) fn store(
+    core: &mut Core,
+    batch: &Batch,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    for message in batch::messages(&batch.records) {
+        let key = String::from_utf8_lossy(message.routing_key).into_owned();
+        let bytes = key.len() + message.header.len() + message.body.len();
+        let is_kept = !message.body.is_empty() && make_room(core, &key, bytes, now_ms, effects);
+        // Copied, because a slice would keep the whole batch in memory.
+        let retained = is_kept.then(|| Retained {
+            header: Bytes::copy_from_slice(message.header),
+            body: Bytes::copy_from_slice(message.body),
+            expires_at_ms: message.due_at_ms,
+        });
+        core.states.store.record(&Change::SetRetained(key, retained.map(Box::new)));
     }
+}
 
-    /// Returns whether the message fits.
-    fn make_room_for_retained(
-        &mut self,
-        key: &str,
-        bytes: usize,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        let fits = |queue: &Self| {
-            let (other_keys, other_bytes) = queue.states.store.tables().retained().usage_without(key);
-            other_keys < KEYS_MAX && other_bytes + bytes <= BYTES_MAX && bytes <= MESSAGE_BYTES_MAX
-        };
-        if !fits(self)
-            && self.states.store.tables().retained().swept_ms().abs_diff(now_ms) >= SWEEP_INTERVAL_MS
-        {
-            self.states.store.record(&Change::ExpireRetained(now_ms));
-            if !fits(self) {
-                effects.push(Effect::Notify(Box::new(Notice::NotRetained(key.to_owned()))));
-            }
+/// Returns whether the message fits.
+fn make_room(core: &mut Core, key: &str, bytes: usize, now_ms: u64, effects: &mut Vec<Effect>) -> bool {
+    let fits = |core: &Core| {
+        let (other_keys, other_bytes) = core.states.store.tables().retained().usage_without(key);
+        other_keys < KEYS_MAX && other_bytes + bytes <= BYTES_MAX && bytes <= MESSAGE_BYTES_MAX
+    };
+    if !fits(core) && core.states.store.tables().retained().swept_ms().abs_diff(now_ms) >= SWEEP_INTERVAL_MS {
+        core.states.store.record(&Change::ExpireRetained(now_ms));
+        if !fits(core) {
+            effects.push(Effect::Notify(Box::new(Notice::NotRetained(key.to_owned()))));
         }
-        fits(self)
     }
+    fits(core)
+}
 
-    /// Returns the next retained messages that match a filter and have not expired.
-    #[must_use]
-    pub fn read_retained(&self, query: &RetainedQuery, now_ms: u64) -> RetainedPage {
-        // Without its last dot, because `a.#` matches `a` too.
-        let prefix = query.filter.split(['*', '#']).next().unwrap_or_default().trim_end_matches('.');
-        let entries = self.states.store.tables().retained().iter_from(prefix.max(&query.from));
-        let (mut page, mut bytes) = (RetainedPage::default(), 0);
-        for (seen, (key, message)) in entries.take_while(|(key, _)| key.starts_with(prefix)).enumerate() {
-            if seen == PAGE_KEYS || bytes >= PAGE_BYTES {
-                page.next = Some(key.clone());
-                break;
-            }
-            if matches_filter(&query.filter, key) && !message.is_expired(now_ms) {
-                bytes += key.len() + message.bytes();
-                let (header, body) = (message.header.clone(), message.body.clone());
-                page.messages.push(RetainedMessage { key: key.clone(), header, body });
-            }
+/// Returns the next retained messages that match a filter and have not expired.
+pub(in crate::broker::queue) fn read(core: &Core, query: &RetainedQuery, now_ms: u64) -> RetainedPage {
+    // Without its last dot, because `a.#` matches `a` too.
+    let prefix = query.filter.split(['*', '#']).next().unwrap_or_default().trim_end_matches('.');
+    let entries = core.states.store.tables().retained().iter_from(prefix.max(&query.from));
+    let (mut page, mut bytes) = (RetainedPage::default(), 0);
+    for (seen, (key, message)) in entries.take_while(|(key, _)| key.starts_with(prefix)).enumerate() {
+        if seen == PAGE_KEYS || bytes >= PAGE_BYTES {
+            page.next = Some(key.clone());
+            break;
         }
-        page
+        if matches_filter(&query.filter, key) && !message.is_expired(now_ms) {
+            bytes += key.len() + message.bytes();
+            let (header, body) = (message.header.clone(), message.body.clone());
+            page.messages.push(RetainedMessage { key: key.clone(), header, body });
+        }
     }
+    page
 }

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::queue::{Queue, SegmentImage};
+use crate::broker::queue::SegmentImage;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::Kind;
+use crate::broker::queue::transactions::commits;
 
 /// A queue at one moment. Later commands do not change it.
 #[derive(Debug, Default)]
@@ -27,26 +30,24 @@ pub enum Unfinished {
     Commit,
 }
 
-impl Queue {
-    /// Returns all unsettled messages, in whichever state. A queue that has agreed to its deletion has none.
-    #[must_use]
-    pub fn image(&self) -> QueueImage {
-        let (store, tables) = (&self.states.store, self.states.store.tables());
-        let is_committing =
-            self.has_reservations() || self.pending_commits() > 0 || !tables.promises().is_empty();
-        let has_claims = self.counts().dead_lettering > self.dead_letter_count();
-        let transfer = (self.awaits_targets() || has_claims).then_some(Unfinished::Transfer);
-        let segments = store.segments().filter(|segment| segment.alive() > 0 && !tables.is_closed());
-        let reached = |name: &str| self.kind.stream().and_then(|it| it.reached_offset(name)).unwrap_or(0);
-        QueueImage {
-            segments: segments.map(SegmentImage::of).collect(),
-            offsets: tables
-                .offsets()
-                .iter()
-                .map(|(name, stored)| (name.clone(), stored.offset.max(reached(name))))
-                .collect(),
-            next_offset: if self.has_stream_state() { store.next_seq(0) } else { 0 },
-            unfinished: is_committing.then_some(Unfinished::Commit).or(transfer),
-        }
+/// Returns all unsettled messages, in whichever state.
+pub(in crate::broker::queue) fn image(core: &Core, kind: &Kind) -> QueueImage {
+    let (store, tables) = (&core.states.store, core.states.store.tables());
+    let is_committing = commits::has_reservations(core)
+        || commits::pending_commits(core) > 0
+        || !tables.promises().is_empty();
+    let has_claims = core.counts().dead_lettering > core.dead_letter_count();
+    let transfer = (core.awaits_targets() || has_claims).then_some(Unfinished::Transfer);
+    let segments = store.segments().filter(|segment| segment.alive() > 0 && !tables.is_closed());
+    let reached = |name: &str| kind.stream().and_then(|it| it.reached_offset(name)).unwrap_or(0);
+    QueueImage {
+        segments: segments.map(SegmentImage::of).collect(),
+        offsets: tables
+            .offsets()
+            .iter()
+            .map(|(name, stored)| (name.clone(), stored.offset.max(reached(name))))
+            .collect(),
+        next_offset: if core.has_stream_state() { store.next_seq(0) } else { 0 },
+        unfinished: is_committing.then_some(Unfinished::Commit).or(transfer),
     }
 }

@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::broker::queue::ConsumerId;
 use crate::broker::queue::consumers::pace::Progress;
-use crate::broker::queue::{ConsumerId, Queue};
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::Kind;
 use crate::protocol::{properties, table};
 
 /// Shorter pauses of consumers are not reported.
@@ -44,7 +46,7 @@ pub enum WaitReason {
     },
     Paused,
     NoConsumers,
-    /// This is a [delay queue](Queue::delays_messages), so its messages are meant to wait.
+    /// This is a [delay queue](crate::broker::queue::Queue::delays_messages), so its messages are meant to wait.
     Delay {
         next_in_ms: u64,
     },
@@ -141,141 +143,136 @@ pub struct LastReader {
     pub lag_ms: u64,
 }
 
-impl Queue {
-    /// Returns `None` if nothing is in the way, which is true for most queues.
-    #[must_use]
-    pub fn obstacles(&self, now_ms: u64) -> Option<Box<Obstacles>> {
-        if self.states.store.alive() == 0 && !self.options.awaits_older_messages() {
-            return None;
+/// Returns `None` if nothing is in the way, which is true for most queues.
+pub(in crate::broker::queue) fn obstacles(core: &Core, kind: &Kind, now_ms: u64) -> Option<Box<Obstacles>> {
+    if core.states.store.alive() == 0 && !core.options.awaits_older_messages() {
+        return None;
+    }
+    let obstacles = Obstacles {
+        waiting_for: wait_reason(core, kind, now_ms),
+        sole_holder: sole_holder(core),
+        slowest_consumer: slowest_consumer(core, now_ms),
+        most_requeued: core.counters.most_requeued.filter(|it| core.states.store.is_alive(it.seq)),
+        routing_key: delays_messages(core).then(|| any_routing_key(core)).flatten(),
+        last_reader: kind.last_reader(&core.states, now_ms),
+    };
+    (obstacles != Obstacles::default()).then(|| Box::new(obstacles))
+}
+
+/// Whether this is a *delay queue*: its messages expire into a dead-letter exchange, and it has never had a consumer.
+/// Such messages are no backlog. The internal queues of delayed exchanges do not count.
+///
+/// A client that polls with `basic.get` and finishes messages is a consumer too. That is not stored, because an
+/// operator who takes one message out would otherwise turn a delay queue into a backlog for good.
+pub(in crate::broker::queue) fn delays_messages(core: &Core) -> bool {
+    let Core { states, options, due_loading, .. } = core;
+    let have_expirations = || {
+        (!states.due_times.is_empty() || due_loading.is_active())
+            && states.store.segments().all(|it| it.alive() == 0 || it.has_due_times())
+    };
+    options.dead_letters
+        && !options.role.serves_exchange()
+        && !states.store.had_consumer()
+        && !states.has_finished_deliveries()
+        && (options.settings.message_ttl_ms.is_some() || have_expirations())
+}
+
+/// Returns when the next ready message expires, Unix milliseconds.
+pub(in crate::broker::queue) fn next_expiry_ms(core: &Core) -> Option<u64> {
+    let heads = core.states.lanes().iter().filter_map(|lane| core.states.head_of(lane));
+    let by_ttl = heads.filter_map(|(segment, seq)| {
+        Some(segment.arrival_ms(seq).saturating_add(core.options.settings.message_ttl_ms?))
+    });
+    let own = [core.states.due_times.first(), core.due_loading.next_in_cold_store()];
+    own.into_iter().flatten().map(|(at_ms, _)| at_ms).chain(by_ttl).min()
+}
+
+fn any_routing_key(core: &Core) -> Option<String> {
+    let mut in_memory = core.states.store.segments().filter(|segment| segment.is_hot());
+    let message = in_memory.find_map(|segment| segment.message(segment.alive_seqs().next()?))?;
+    let has_other_keys = table::find(properties::headers(message.header), b"CC").is_some();
+    (!has_other_keys).then(|| String::from_utf8_lossy(message.routing_key).into_owned())
+}
+
+pub(in crate::broker::queue) fn note_requeue(core: &mut Core, seq: u64, count: u32, now_ms: u64) {
+    let is_outdone = |known: MostRequeued| {
+        // A consumer that crashes returns the messages behind the bad one just as often.
+        (known.count, seq) <= (count, known.seq)
+            || known.at_ms + REQUEUE_MEMORY_MS < now_ms
+            || core.states.has_left(known.seq)
+    };
+    if core.counters.most_requeued.is_none_or(is_outdone) {
+        core.counters.most_requeued = Some(MostRequeued { seq, count, at_ms: now_ms });
+    }
+}
+
+fn wait_reason(core: &Core, kind: &Kind, now_ms: u64) -> Option<WaitReason> {
+    let (states, options) = (&core.states, &core.options);
+    let (ready, retries, dead_letters) = (states.ready(), states.retries(), states.dead_letter_count());
+    let is_empty = ready + retries.len() == 0;
+    let mut heads = states.lanes().iter().filter_map(|lane| states.head_of(lane));
+    Some(match retries.first() {
+        _ if core.are_deliveries_recovering => WaitReason::Leader,
+        _ if !options.is_stream() && heads.any(|(segment, _)| segment.is_lost()) => WaitReason::Damaged,
+        _ if dead_letters > 0 && (is_empty || core.has_overdue_messages) => {
+            WaitReason::DeadLetters { count: dead_letters }
         }
-        let obstacles = Obstacles {
-            waiting_for: self.wait_reason(now_ms),
-            sole_holder: self.sole_holder(),
-            slowest_consumer: self.slowest_consumer(now_ms),
-            most_requeued: self.counters.most_requeued.filter(|it| self.states.store.is_alive(it.seq)),
-            routing_key: self.delays_messages().then(|| self.any_routing_key()).flatten(),
-            last_reader: self.kind.last_reader(&self.states, now_ms),
-        };
-        (obstacles != Obstacles::default()).then(|| Box::new(obstacles))
-    }
-
-    /// Whether this is a *delay queue*: its messages expire into a dead-letter exchange, and it has never had a consumer.
-    /// Such messages are no backlog. The internal queues of delayed exchanges do not count.
-    ///
-    /// A client that polls with `basic.get` and finishes messages is a consumer too. That is not stored, because an
-    /// operator who takes one message out would otherwise turn a delay queue into a backlog for good.
-    #[must_use]
-    pub fn delays_messages(&self) -> bool {
-        let Self { states, options, due_loading, .. } = self;
-        let have_expirations = || {
-            (!states.due_times.is_empty() || due_loading.is_active())
-                && states.store.segments().all(|it| it.alive() == 0 || it.has_due_times())
-        };
-        options.dead_letters
-            && !options.role.serves_exchange()
-            && !states.store.had_consumer()
-            && !states.has_finished_deliveries()
-            && (options.settings.message_ttl_ms.is_some() || have_expirations())
-    }
-
-    /// Returns when the next ready message expires, Unix milliseconds.
-    #[must_use]
-    pub fn next_expiry_ms(&self) -> Option<u64> {
-        let heads = self.states.lanes().iter().filter_map(|lane| self.states.head_of(lane));
-        let by_ttl = heads.filter_map(|(segment, seq)| {
-            Some(segment.arrival_ms(seq).saturating_add(self.options.settings.message_ttl_ms?))
-        });
-        let own = [self.states.due_times.first(), self.due_loading.next_in_cold_store()];
-        own.into_iter().flatten().map(|(at_ms, _)| at_ms).chain(by_ttl).min()
-    }
-
-    fn any_routing_key(&self) -> Option<String> {
-        let mut in_memory = self.states.store.segments().filter(|segment| segment.is_hot());
-        let message = in_memory.find_map(|segment| segment.message(segment.alive_seqs().next()?))?;
-        let has_other_keys = table::find(properties::headers(message.header), b"CC").is_some();
-        (!has_other_keys).then(|| String::from_utf8_lossy(message.routing_key).into_owned())
-    }
-
-    pub(in crate::broker::queue) fn note_requeue(&mut self, seq: u64, count: u32, now_ms: u64) {
-        let is_outdone = |known: MostRequeued| {
-            // A consumer that crashes returns the messages behind the bad one just as often.
-            (known.count, seq) <= (count, known.seq)
-                || known.at_ms + REQUEUE_MEMORY_MS < now_ms
-                || self.states.has_left(known.seq)
-        };
-        if self.counters.most_requeued.is_none_or(is_outdone) {
-            self.counters.most_requeued = Some(MostRequeued { seq, count, at_ms: now_ms });
+        _ if is_empty && options.awaits_older_messages() => WaitReason::Migration,
+        _ if is_empty => return None,
+        _ if options.paused => WaitReason::Paused,
+        // The messages of a stream stay after they have been read.
+        _ if core.consumers.len() == 0 && options.is_stream() => return None,
+        _ if delays_messages(core) => WaitReason::Delay {
+            next_in_ms: next_expiry_ms(core).map_or(0, |at_ms| at_ms.saturating_sub(now_ms)),
+        },
+        _ if core.consumers.len() == 0 => WaitReason::NoConsumers,
+        Some((due_at_ms, _)) if ready == 0 => {
+            WaitReason::RetryDelay { count: retries.len(), next_in_ms: due_at_ms.saturating_sub(now_ms) }
         }
-    }
+        _ => return consumer_wait_reason(core, kind, now_ms),
+    })
+}
 
-    fn wait_reason(&self, now_ms: u64) -> Option<WaitReason> {
-        let Self { states, options, .. } = self;
-        let (ready, retries, dead_letters) = (states.ready(), states.retries(), states.dead_letter_count());
-        let is_empty = ready + retries.len() == 0;
-        let mut heads = states.lanes().iter().filter_map(|lane| states.head_of(lane));
-        Some(match retries.first() {
-            _ if self.are_deliveries_recovering => WaitReason::Leader,
-            _ if !options.is_stream() && heads.any(|(segment, _)| segment.is_lost()) => WaitReason::Damaged,
-            _ if dead_letters > 0 && (is_empty || self.has_overdue_messages) => {
-                WaitReason::DeadLetters { count: dead_letters }
-            }
-            _ if is_empty && options.awaits_older_messages() => WaitReason::Migration,
-            _ if is_empty => return None,
-            _ if options.paused => WaitReason::Paused,
-            // The messages of a stream stay after they have been read.
-            _ if self.consumers.len() == 0 && options.is_stream() => return None,
-            _ if self.delays_messages() => WaitReason::Delay {
-                next_in_ms: self.next_expiry_ms().map_or(0, |at_ms| at_ms.saturating_sub(now_ms)),
-            },
-            _ if self.consumers.len() == 0 => WaitReason::NoConsumers,
-            Some((due_at_ms, _)) if ready == 0 => {
-                WaitReason::RetryDelay { count: retries.len(), next_in_ms: due_at_ms.saturating_sub(now_ms) }
-            }
-            _ => return self.consumer_wait_reason(now_ms),
-        })
+/// Returns why ready messages do not reach the consumers.
+fn consumer_wait_reason(core: &Core, kind: &Kind, now_ms: u64) -> Option<WaitReason> {
+    let full = core.consumers.reason_if_full(now_ms);
+    if full.is_none() && core.options.awaits_older_messages() {
+        return Some(WaitReason::Migration);
     }
+    // A round that has ended with full consumers has not asked all tenants.
+    let (throttle, tenants) = (&core.consumers.throttle, kind.tenants().filter(|_| full.is_none()));
+    let of_limits = throttle
+        .rate_reason(core.states.ready())
+        .or_else(|| tenants?.rate_reason(&core.states))
+        .or_else(|| throttle.unacked_reason())
+        .or_else(|| tenants?.limits.unacked_reason());
+    let are_all_parked = core.states.requeued().len() as u64 == core.states.ready();
+    let groups = kind.groups().filter(|_| full.is_none() || are_all_parked);
+    of_limits.or_else(|| groups?.wait_reason()).or(full)
+}
 
-    /// Returns why ready messages do not reach the consumers.
-    fn consumer_wait_reason(&self, now_ms: u64) -> Option<WaitReason> {
-        let full = self.consumers.reason_if_full(now_ms);
-        if full.is_none() && self.options.awaits_older_messages() {
-            return Some(WaitReason::Migration);
-        }
-        // A round that has ended with full consumers has not asked all tenants.
-        let (throttle, tenants) = (&self.consumers.throttle, self.kind.tenants().filter(|_| full.is_none()));
-        let of_limits = throttle
-            .rate_reason(self.states.ready())
-            .or_else(|| tenants?.rate_reason(&self.states))
-            .or_else(|| throttle.unacked_reason())
-            .or_else(|| tenants?.limits.unacked_reason());
-        let are_all_parked = self.states.requeued().len() as u64 == self.states.ready();
-        let groups = self.kind.groups().filter(|_| full.is_none() || are_all_parked);
-        of_limits.or_else(|| groups?.wait_reason()).or(full)
-    }
+fn sole_holder(core: &Core) -> Option<ConsumerId> {
+    const BACKLOG_MIN: u64 = 20;
+    let mut holding = core.consumers.paces().filter(|(_, unacked, _)| *unacked > 1);
+    let (id, ..) = holding.next().filter(|(_, unacked, _)| *unacked >= BACKLOG_MIN)?;
+    (holding.next().is_none() && core.consumers.paces().nth(1).is_some()).then_some(id)
+}
 
-    fn sole_holder(&self) -> Option<ConsumerId> {
-        const BACKLOG_MIN: u64 = 20;
-        let mut holding = self.consumers.paces().filter(|(_, unacked, _)| *unacked > 1);
-        let (id, ..) = holding.next().filter(|(_, unacked, _)| *unacked >= BACKLOG_MIN)?;
-        (holding.next().is_none() && self.consumers.paces().nth(1).is_some()).then_some(id)
-    }
-
-    fn slowest_consumer(&self, now_ms: u64) -> Option<SlowestConsumer> {
-        let now = Progress { now_ms, ..self.consumers.progress() };
-        let holding = self.consumers.paces().filter(|(_, unacked, _)| *unacked > 0);
-        let (id, _, pace) = holding.max_by_key(|(_, _, pace)| pace.recent(now))?;
-        let pause = Some(pace.recent(now)).filter(|pause| pause.ms >= PAUSE_MIN_MS)?;
-        let others = self.consumers.paces().filter(|(other, ..)| *other != id);
-        let mut longest_ms: Vec<_> = others.filter_map(|(.., pace)| pace.longest_ms()).collect();
-        longest_ms.sort_unstable();
-        let usual_pause_ms =
-            longest_ms.get(longest_ms.len().saturating_sub(1) / 2).copied().or_else(|| pace.longest_ms());
-        Some(SlowestConsumer {
-            id,
-            pause_ms: pause.ms,
-            overtaken_by: pause.overtaken_by,
-            usual_pause_ms,
-            has_settled: pace.longest_ms().is_some(),
-        })
-    }
+fn slowest_consumer(core: &Core, now_ms: u64) -> Option<SlowestConsumer> {
+    let now = Progress { now_ms, ..core.consumers.progress() };
+    let holding = core.consumers.paces().filter(|(_, unacked, _)| *unacked > 0);
+    let (id, _, pace) = holding.max_by_key(|(_, _, pace)| pace.recent(now))?;
+    let pause = Some(pace.recent(now)).filter(|pause| pause.ms >= PAUSE_MIN_MS)?;
+    let others = core.consumers.paces().filter(|(other, ..)| *other != id);
+    let mut longest_ms: Vec<_> = others.filter_map(|(.., pace)| pace.longest_ms()).collect();
+    longest_ms.sort_unstable();
+    let usual_pause_ms =
+        longest_ms.get(longest_ms.len().saturating_sub(1) / 2).copied().or_else(|| pace.longest_ms());
+    Some(SlowestConsumer {
+        id,
+        pause_ms: pause.ms,
+        overtaken_by: pause.overtaken_by,
+        usual_pause_ms,
+        has_settled: pace.longest_ms().is_some(),
+    })
 }

@@ -6,7 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::StreamStart;
 use crate::broker::named::{Action, Resolution};
-use crate::broker::queue::{Effect, FeatureStats, GroupInfo, OffsetInfo, ProducerInfo, Queue, TenantInfo};
+use crate::broker::queue::core::Core;
+use crate::broker::queue::incoming::producers;
+use crate::broker::queue::kinds::waiting::half_messages;
+use crate::broker::queue::kinds::{Kind, waiting};
+use crate::broker::queue::{Effect, FeatureStats, GroupInfo, OffsetInfo, ProducerInfo, TenantInfo};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
@@ -58,75 +62,59 @@ pub enum OperationResult {
     Producers(Vec<ProducerInfo>),
 }
 
-impl Queue {
-    /// Executes an operation and appends its effects. `records` answer [`OperationResult::NeedsRecords`].
-    /// `to_unix_ms` converts the times in the result.
-    pub fn operate(
-        &mut self,
-        operation: Operation,
-        records: Vec<(u64, Bytes)>,
-        now_ms: u64,
-        to_unix_ms: &dyn Fn(u64) -> u64,
-        effects: &mut Vec<Effect>,
-    ) -> OperationResult {
-        let result = self.answer(now_ms, effects, |queue, effects| {
-            queue.execute_operation(operation, records, now_ms, to_unix_ms, effects)
-        });
-        result.unwrap_or(OperationResult::NotFound)
-    }
-
-    fn execute_operation(
-        &mut self,
-        operation: Operation,
-        records: Vec<(u64, Bytes)>,
-        now_ms: u64,
-        to_unix_ms: &dyn Fn(u64) -> u64,
-        effects: &mut Vec<Effect>,
-    ) -> Option<OperationResult> {
-        use OperationResult as Result;
-        Some(match operation {
-            Operation::Statistics => Result::Statistics(self.feature_stats(now_ms, to_unix_ms)?),
-            Operation::Locate { since_ms, tenant } => {
-                let all = since_ms.map_or(0, |since_ms| self.first_offset_since(since_ms))..u64::MAX;
-                let of_tenant = tenant.and_then(|name| self.kind.tenants()?.seqs_of(&self.states, &name));
-                Result::Range(of_tenant.unwrap_or(all))
-            }
-            Operation::Offsets => Result::Offsets(self.stream_offsets(now_ms)?),
-            Operation::SetOffset(name, start) => self.set_offset(name, start, now_ms)?,
-            Operation::Groups(count) => Result::Groups(self.kind.groups()?.list(count, to_unix_ms)),
-            Operation::Tenants(count) => {
-                Result::Tenants(self.kind.tenants()?.list(&self.states, count, now_ms))
-            }
-            Operation::Producers(count) => Result::Producers(self.list_producers(count, now_ms, to_unix_ms)?),
-            Operation::Producer(name) => {
-                Result::Producers(vec![self.describe_producer(name.as_bytes(), now_ms, to_unix_ms)?])
-            }
-            Operation::ForgetProducer(name) => {
-                self.forget_producer(name.into()).then_some(Result::Done(1))?
-            }
-            Operation::ReleaseRetries(seqs) => Result::Done(
-                seqs.into_iter().filter(|seq| self.states.shorten_retry(*seq, now_ms)).count() as u64,
-            ),
-            Operation::Cancel(id) => self.request_by_operator(Action::Cancel, id, now_ms, effects),
-            Operation::Commit(id) => {
-                self.request_by_operator(Action::Resolve(Resolution::Commit), id, now_ms, effects)
-            }
-            Operation::Rollback(id) => {
-                self.request_by_operator(Action::Resolve(Resolution::Rollback), id, now_ms, effects)
-            }
-            Operation::Reschedule(id, _) | Operation::Check(id) if records.is_empty() => {
-                self.find_waiting(&id)
-            }
-            Operation::Reschedule(_, delay_ms) => {
-                let waiting = records
-                    .iter()
-                    .filter(|(seq, record)| self.reschedule(*seq, record, delay_ms, now_ms, effects));
-                Result::Done(waiting.count() as u64)
-            }
-            Operation::Check(_) => self.check_now(records, effects),
-            Operation::PrepareMove(seqs) => self.prepare_move(seqs),
-        })
-    }
+pub(in crate::broker::queue) fn execute(
+    core: &mut Core,
+    kind: &mut Kind,
+    operation: Operation,
+    records: Vec<(u64, Bytes)>,
+    now_ms: u64,
+    to_unix_ms: &dyn Fn(u64) -> u64,
+    effects: &mut Vec<Effect>,
+) -> Option<OperationResult> {
+    use OperationResult as Result;
+    Some(match operation {
+        Operation::Statistics => Result::Statistics(kind.feature_stats(core, now_ms, to_unix_ms)?),
+        Operation::Locate { since_ms, tenant } => {
+            let all = since_ms.map_or(0, |since_ms| kind.first_offset_since(core, since_ms))..u64::MAX;
+            let of_tenant = tenant.and_then(|name| kind.tenants()?.seqs_of(&core.states, &name));
+            Result::Range(of_tenant.unwrap_or(all))
+        }
+        Operation::Offsets => Result::Offsets(kind.stream_offsets(core, now_ms)?),
+        Operation::SetOffset(name, start) => kind.set_offset(core, name, start, now_ms)?,
+        Operation::Groups(count) => Result::Groups(kind.groups()?.list(count, to_unix_ms)),
+        Operation::Tenants(count) => Result::Tenants(kind.tenants()?.list(&core.states, count, now_ms)),
+        Operation::Producers(count) => Result::Producers(producers::list(core, count, now_ms, to_unix_ms)?),
+        Operation::Producer(name) => {
+            Result::Producers(vec![producers::describe(core, name.as_bytes(), now_ms, to_unix_ms)?])
+        }
+        Operation::ForgetProducer(name) => producers::forget(core, name.into()).then_some(Result::Done(1))?,
+        Operation::ReleaseRetries(seqs) => {
+            Result::Done(seqs.into_iter().filter(|seq| core.states.shorten_retry(*seq, now_ms)).count() as u64)
+        }
+        Operation::Cancel(id) => {
+            waiting::request_by_operator(core, kind, Action::Cancel, id, now_ms, effects)
+        }
+        Operation::Commit(id) => {
+            waiting::request_by_operator(core, kind, Action::Resolve(Resolution::Commit), id, now_ms, effects)
+        }
+        Operation::Rollback(id) => waiting::request_by_operator(
+            core,
+            kind,
+            Action::Resolve(Resolution::Rollback),
+            id,
+            now_ms,
+            effects,
+        ),
+        Operation::Reschedule(id, _) | Operation::Check(id) if records.is_empty() => waiting::find(core, &id),
+        Operation::Reschedule(_, delay_ms) => {
+            let waiting = records.iter().filter(|(seq, record)| {
+                waiting::reschedule(core, kind, *seq, record, delay_ms, now_ms, effects)
+            });
+            Result::Done(waiting.count() as u64)
+        }
+        Operation::Check(_) => half_messages::check_now(core, records, effects),
+        Operation::PrepareMove(seqs) => waiting::prepare_move(core, seqs),
+    })
 }
 
 /// Returns the `count` items with the lowest keys, in order. There may be a million others.

@@ -8,7 +8,9 @@
 use std::collections::BTreeSet;
 
 use crate::broker::exit::Exit;
-use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, MessageState, Queue, SeqRange};
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::{Kind, holders};
+use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, MessageState, SeqRange};
 
 /// A message that was returned this often can be claimed while it is delivered or in a retry delay.
 pub const POISON_REQUEUES_MIN: u32 = 2;
@@ -22,53 +24,54 @@ pub(in crate::broker::queue) struct PoisonClaims {
     taken: BTreeSet<u64>,
 }
 
-impl Queue {
-    pub(in crate::broker::queue) fn claim_poison(&mut self, seqs: &[u64]) -> Vec<u64> {
-        let states = &self.states;
-        let is_circling = |seq: &u64| states.is_unacked(*seq) || states.retries().contains(*seq);
-        let poison = seqs.iter().copied().filter(is_circling);
-        let poison = poison.filter(|seq| states.store.requeues(*seq) >= POISON_REQUEUES_MIN);
-        // A worker has finished a promised message, and a moved copy would get a second result.
-        let poison: Vec<_> =
-            poison.filter(|seq| self.split_promised(BASIC_GET_CONSUMER, &[(*seq, 1)]).is_none()).collect();
-        poison.into_iter().filter(|seq| self.poison.get_or_insert_default().claimed.insert(*seq)).collect()
-    }
+pub(in crate::broker::queue) fn claim(core: &mut Core, seqs: &[u64]) -> Vec<u64> {
+    let states = &core.states;
+    let is_circling = |seq: &u64| states.is_unacked(*seq) || states.retries().contains(*seq);
+    let poison = seqs.iter().copied().filter(is_circling);
+    let poison = poison.filter(|seq| states.store.requeues(*seq) >= POISON_REQUEUES_MIN);
+    // A worker has finished a promised message, and a moved copy would get a second result.
+    let poison: Vec<_> = poison
+        .filter(|seq| holders::split_promised(core, BASIC_GET_CONSUMER, &[(*seq, 1)]).is_none())
+        .collect();
+    poison.into_iter().filter(|seq| core.poison.get_or_insert_default().claimed.insert(*seq)).collect()
+}
 
-    pub(in crate::broker::queue) fn settle_claimed(&mut self, seqs: &[u64], exit: Exit) {
-        self.states.settle_claimed(seqs, exit);
-        let Some(poison) = &mut self.poison else { return };
-        for seq in seqs.iter().copied().filter(|seq| poison.claimed.remove(seq)) {
-            if self.states.has_left(seq) {
-                continue;
-            }
-            self.states.watch.state_changed(seq);
-            match self.states.message_state(seq) {
-                MessageState::Ready => self.states.discard_ready(seq, exit),
-                MessageState::Delayed => self.states.settle_withheld(seq, seq + 1, exit),
-                MessageState::Unacked => {
-                    self.kind.tenants_mut().into_iter().for_each(|tenants| tenants.end_delivery(seq));
-                    self.states.settle_deliveries(seq, seq + 1, exit);
-                    poison.taken.insert(seq);
+pub(in crate::broker::queue) fn settle_claimed(core: &mut Core, kind: &mut Kind, seqs: &[u64], exit: Exit) {
+    core.states.settle_claimed(seqs, exit);
+    let Some(poison) = &mut core.poison else { return };
+    for seq in seqs.iter().copied().filter(|seq| poison.claimed.remove(seq)) {
+        if core.states.has_left(seq) {
+            continue;
+        }
+        core.states.watch.state_changed(seq);
+        match core.states.message_state(seq) {
+            MessageState::Ready => core.states.discard_ready(seq, exit),
+            MessageState::Delayed => core.states.settle_withheld(seq, seq + 1, exit),
+            MessageState::Unacked => {
+                if let Some(tenants) = kind.tenants_mut() {
+                    tenants.end_delivery(seq);
                 }
-                MessageState::DeadLettering => {}
+                core.states.settle_deliveries(seq, seq + 1, exit);
+                poison.taken.insert(seq);
             }
+            MessageState::DeadLettering => {}
         }
     }
+}
 
-    pub(in crate::broker::queue) fn release_claims(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) {
-        self.states.release_claims(seqs, effects);
-        if let Some(poison) = &mut self.poison {
-            poison.claimed.retain(|seq| !seqs.contains(seq));
-        }
+pub(in crate::broker::queue) fn release_claims(core: &mut Core, seqs: &[u64], effects: &mut Vec<Effect>) {
+    core.states.release_claims(seqs, effects);
+    if let Some(poison) = &mut core.poison {
+        poison.claimed.retain(|seq| !seqs.contains(seq));
     }
+}
 
-    /// Returns how many of these deliveries an operator has taken, and forgets them.
-    #[inline]
-    pub(in crate::broker::queue) fn forget_taken(&mut self, ranges: &[SeqRange]) -> u64 {
-        let Some(poison) = &mut self.poison else { return 0 };
-        let before = poison.taken.len();
-        let is_settled = |seq: u64| ranges.iter().any(|(first, count)| seq >= *first && seq - first < *count);
-        poison.taken.retain(|seq| !is_settled(*seq));
-        (before - poison.taken.len()) as u64
-    }
+/// Returns how many of these deliveries an operator has taken, and forgets them.
+#[inline]
+pub(in crate::broker::queue) fn forget_taken(core: &mut Core, ranges: &[SeqRange]) -> u64 {
+    let Some(poison) = &mut core.poison else { return 0 };
+    let before = poison.taken.len();
+    let is_settled = |seq: u64| ranges.iter().any(|(first, count)| seq >= *first && seq - first < *count);
+    poison.taken.retain(|seq| !is_settled(*seq));
+    (before - poison.taken.len()) as u64
 }

@@ -233,7 +233,7 @@ impl Store {
         self.issued_stamp
     }
 
-    /// Keeps the changes of a commit until [`Self::commit`] or [`Self::abort`]. Their message numbers are taken.
+    /// Keeps the changes of a commit until `commits::commit` or `commits::abort`. Their message numbers are taken.
     pub(super) fn reserve(&mut self, stamp: u64, changes: Vec<Change>) {
         self.appended_bytes += changes.iter().map(Change::record_bytes).sum::<u64>();
         self.reservations.push(Reservation { stamp, changes, is_logged: false });

@@ -150,7 +150,7 @@ fn a_late_acknowledgement_settles_a_claimed_message() {
     // The consumer had received the message from a previous leader.
     let effects = apply(&mut queue, QueueCommand::Settle(Settlement::Ack, BASIC_GET_CONSUMER, vec![(1, 1)]));
     assert!(effects.contains(&Effect::Log(Changes::for_test(0, Vec::new(), &[(1, 1)]))), "{effects:?}");
-    assert_eq!(queue.dead_letters.in_flight(&queue.states), 1);
+    assert_eq!(queue.core.dead_letters.in_flight(&queue.core.states), 1);
     apply(&mut queue, QueueCommand::ReleaseClaims(vec![1]));
     assert_eq!((queue.counts().ready, seqs(&queue, ALL)), (1, vec![0, 2]));
     assert_eq!([get(&mut queue), get(&mut queue)], [Some((2, false)), None]);

@@ -57,7 +57,7 @@ fn headers_count_as_stored_bytes_also_in_the_cold_store() {
     let in_memory = queue.queue.stored_bytes();
     queue.spill(usize::MAX);
     queue.finish_writes(usize::MAX);
-    assert!(!queue.queue.states.store.segments().all(Segment::is_hot));
+    assert!(!queue.queue.core.states.store.segments().all(Segment::is_hot));
     assert_eq!(queue.queue.stored_bytes(), in_memory);
     queue.purge();
     assert_eq!(queue.queue.stored_bytes(), 0);

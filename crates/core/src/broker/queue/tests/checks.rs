@@ -8,7 +8,7 @@ use crate::broker::queue::ConsumerId;
 
 impl TestQueue {
     pub(super) fn check(&mut self) {
-        crate::broker::queue::invariants::check(&self.queue.states);
+        crate::broker::queue::invariants::check(&self.queue.core.states);
         self.check_counts();
         self.check_states();
         self.check_requeues();
@@ -18,7 +18,7 @@ impl TestQueue {
     }
 
     fn check_counts(&self) {
-        let states = &self.queue.states;
+        let states = &self.queue.core.states;
         let has_few_lanes = states.store.lanes().count() <= 3 || self.options.replicated;
         assert!(states.store.alive() > 0 || has_few_lanes, "empty lanes must be dropped");
         let limited = self.was_limited;
@@ -34,13 +34,13 @@ impl TestQueue {
         let (queue, dead_letters) = (&self.queue, self.options.dead_letters);
         let (mut left, mut dropped) = (Vec::new(), Vec::new());
         for (seq, expected) in &mut self.model {
-            let state = if !queue.states.store.is_alive(*seq) {
+            let state = if !queue.core.states.store.is_alive(*seq) {
                 ExpectedState::Settled
-            } else if queue.states.is_ready(*seq) {
+            } else if queue.core.states.is_ready(*seq) {
                 ExpectedState::Ready
-            } else if let Some(due_at_ms) = queue.states.retries().due_at_ms(*seq) {
+            } else if let Some(due_at_ms) = queue.core.states.retries().due_at_ms(*seq) {
                 ExpectedState::Delayed(due_at_ms)
-            } else if queue.states.withheld().contains(seq) {
+            } else if queue.core.states.withheld().contains(seq) {
                 ExpectedState::Withheld
             } else {
                 ExpectedState::Unacked(0)
@@ -77,13 +77,13 @@ impl TestQueue {
         }
         let alive =
             self.model.values().filter(|expected| expected.state != ExpectedState::Settled).count() as u64;
-        assert_eq!(alive, queue.states.store.alive(), "the queue contains unknown messages");
+        assert_eq!(alive, queue.core.states.store.alive(), "the queue contains unknown messages");
         self.check_drops(&left, &dropped);
     }
 
     /// Sizes must be exact, unless messages of a segment were settled while it was not in memory.
     fn check_sizes(&self) {
-        let mut segments = self.queue.states.store.segments();
+        let mut segments = self.queue.core.states.store.segments();
         if segments.all(|segment| segment.accounting().0) {
             let alive = self.model.values().filter(|expected| expected.state != ExpectedState::Settled);
             let bytes: u64 = alive.map(|expected| u64::from(body_length(&expected.record))).sum();
@@ -95,7 +95,7 @@ impl TestQueue {
     /// settled ones.
     fn check_requeues(&self) {
         let mut counted = 0;
-        for segment in self.queue.states.store.segments() {
+        for segment in self.queue.core.states.store.segments() {
             for seq in segment.alive_seqs() {
                 let (expected, requeues) = (&self.model[&seq], segment.requeues(seq));
                 let limit = self
@@ -112,7 +112,8 @@ impl TestQueue {
                 counted += usize::from(requeues > 0);
             }
         }
-        let bytes: usize = self.queue.states.store.segments().map(|segment| segment.accounting().1).sum();
+        let bytes: usize =
+            self.queue.core.states.store.segments().map(|segment| segment.accounting().1).sum();
         assert_eq!(bytes, counted * 32, "only requeued messages may use memory");
     }
 

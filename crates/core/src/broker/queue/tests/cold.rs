@@ -3,9 +3,10 @@
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, bodies, default_queue, test_queue};
 use crate::broker::batch::Message;
-use crate::broker::queue::QueueCommand;
 use crate::broker::queue::store::StoreState;
-use crate::broker::queue::{BASIC_GET_CONSUMER, Effect, GetReply, Settlement};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, Effect, GetReply, Queue, QueueCommand, Settlement, cold_storage,
+};
 use crate::protocol::translation::Credit;
 
 const ALL: usize = usize::MAX;
@@ -23,6 +24,7 @@ fn spilled(mut queue: TestQueue, count: u8) -> TestQueue {
 fn hot(queue: &TestQueue) -> Vec<u64> {
     queue
         .queue
+        .core
         .states
         .store
         .segments()
@@ -119,7 +121,8 @@ fn spilling_searches_only_as_far_as_necessary() {
     let mut queue = default_queue();
     queue.publish_segments(&(0..10).collect::<Vec<_>>());
     let mut candidates = |bytes_to_free| -> Vec<_> {
-        queue.queue.spill_candidates(bytes_to_free).into_iter().map(|at| at.index).collect()
+        let Queue { core, kind } = &mut queue.queue;
+        cold_storage::spill_candidates(core, kind, bytes_to_free).into_iter().map(|at| at.index).collect()
     };
     assert_eq!(candidates(30 * 1024), [9, 8]);
     assert_eq!(candidates(ALL), [9, 8, 7, 6, 5, 4, 3], "the next messages must stay");
@@ -166,7 +169,10 @@ fn a_spilled_message_expires_at_its_time() {
         queue.publish_segments(&[5]);
         queue.spill(ALL);
         queue.finish_writes(ALL);
-        assert!(queue.queue.states.due_times.is_empty(), "distant due times must be only in the cold store");
+        assert!(
+            queue.queue.core.states.due_times.is_empty(),
+            "distant due times must be only in the cold store"
+        );
         assert_eq!(
             queue.queue.next_due_at_ms(),
             Some(now_ms + HOUR_MS - crate::broker::queue::expiry::due_loading::LOAD_AHEAD_MS)
@@ -207,7 +213,14 @@ fn a_checkpoint_writes_only_new_data() {
     queue.finish_writes(ALL);
     assert_eq!(queue.cold.keys().copied().collect::<Vec<_>>(), [0], "transient messages must not be written");
     let segment = |queue: &TestQueue| {
-        queue.queue.states.store.segments().next().map(|segment| (segment.store_state(), segment.is_hot()))
+        queue
+            .queue
+            .core
+            .states
+            .store
+            .segments()
+            .next()
+            .map(|segment| (segment.store_state(), segment.is_hot()))
     };
     assert_eq!(segment(&queue), Some((StoreState::Stored, true)));
     queue.get();

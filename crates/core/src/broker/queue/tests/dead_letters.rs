@@ -19,7 +19,7 @@ fn delivered(cold: usize) -> TestQueue {
     assert_eq!(bodies(&queue.take_delivered()).len(), 10);
     queue.spill(cold * SEGMENT_BYTES);
     queue.finish_writes(usize::MAX);
-    let hot = queue.queue.states.store.segments().map(|segment| segment.is_hot());
+    let hot = queue.queue.core.states.store.segments().map(|segment| segment.is_hot());
     assert_eq!(hot.collect::<Vec<_>>(), (0..10).map(|at| at >= cold).collect::<Vec<_>>());
     queue
 }
@@ -36,7 +36,7 @@ fn dead_letters_in_memory_wait_for_those_that_must_be_loaded() {
     assert_eq!((numbers(&queue), queue.loads.len()), (vec![], 4));
     assert_eq!(load_all_chunks(&mut queue), 6, "each chunk must be loaded once");
     assert_eq!(numbers(&queue), (0..10).collect::<Vec<_>>());
-    assert_eq!(queue.queue.dead_letters.pending_count(), 0);
+    assert_eq!(queue.queue.core.dead_letters.pending_count(), 0);
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn alternating_chunks_are_loaded_only_once() {
     queue.consume(7, |_| {});
     queue.spill_under(crate::broker::queue::MemoryPressure::High, usize::MAX);
     queue.finish_writes(usize::MAX);
-    assert_eq!(queue.queue.states.store.segments().filter(|segment| !segment.is_hot()).count(), 12);
+    assert_eq!(queue.queue.core.states.store.segments().filter(|segment| !segment.is_hot()).count(), 12);
     let rejected: Vec<_> = (0..60).map(|at| at % 12 * 5 + at / 12).collect();
     queue.settle(Settlement::Reject, 7, &rejected);
     assert_eq!(load_all_chunks(&mut queue), 12);

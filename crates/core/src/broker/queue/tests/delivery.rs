@@ -168,7 +168,7 @@ fn deliveries_without_acknowledgement_are_settled_at_once() {
     assert_eq!(queue.queue.counts().unacked, 0);
     assert_eq!(
         queue.queue.hot_bytes(),
-        queue.queue.states.store.segments().map(|s| s.hot_bytes()).sum::<usize>()
+        queue.queue.core.states.store.segments().map(|s| s.hot_bytes()).sum::<usize>()
     );
 }
 
@@ -225,21 +225,24 @@ fn the_active_consumer_yields_to_a_higher_priority_after_its_last_settlement() {
     queue.consume(1, |spec| spec.prefetch = 2);
     queue.consume(2, |_| {});
     queue.consume(3, |spec| (spec.priority, spec.prefetch) = (5, 1));
-    assert_eq!(queue.queue.consumers.active(), Some(1));
+    assert_eq!(queue.queue.core.consumers.active(), Some(1));
     queue.settle(Settlement::Ack, 1, &[0]);
     assert_eq!(queue.seqs(ExpectedState::Unacked(1)), [1], "the consumer must receive no more messages");
     queue.settle(Settlement::Requeue, 1, &[1]);
-    assert_eq!(queue.queue.consumers.active(), Some(3));
+    assert_eq!(queue.queue.core.consumers.active(), Some(3));
     assert_eq!(queue.seqs(ExpectedState::Unacked(3)), [1]);
     // A waiting consumer may be cancelled before it becomes active.
     queue.consume(4, |spec| spec.priority = 9);
     queue.cancel(4);
     queue.settle(Settlement::Ack, 3, &[1]);
-    assert_eq!((queue.queue.consumers.active(), queue.seqs(ExpectedState::Unacked(3))), (Some(3), vec![2]));
+    assert_eq!(
+        (queue.queue.core.consumers.active(), queue.seqs(ExpectedState::Unacked(3))),
+        (Some(3), vec![2])
+    );
     queue.settle(Settlement::Ack, 3, &[2]);
     queue.consume(4, |spec| spec.priority = 9);
     queue.settle(Settlement::Ack, 3, &[3]);
-    assert_eq!(queue.queue.consumers.active(), Some(4));
+    assert_eq!(queue.queue.core.consumers.active(), Some(4));
 }
 
 #[test]

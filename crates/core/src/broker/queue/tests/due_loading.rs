@@ -109,8 +109,8 @@ fn loaded_messages_are_added_in_steps_between_which_the_queue_may_change() {
     spill_all(&mut queue);
     queue.advance(16_000);
     assert!(queue.load_due_messages());
-    assert!(queue.queue.states.due_times.len() <= 8 && queue.queue.next_due_at_ms() == Some(0));
-    while queue.queue.due_loading.is_adding() {
+    assert!(queue.queue.core.states.due_times.len() <= 8 && queue.queue.next_due_at_ms() == Some(0));
+    while queue.queue.core.due_loading.is_adding() {
         spill_all(&mut queue);
         queue.advance(0);
     }
@@ -147,7 +147,7 @@ fn messages_that_are_due_soon_stay_in_memory() {
     publish_delayed(&mut queue, &[500, 100_000].repeat(20));
     queue.spill_under(MemoryPressure::High, ALL);
     queue.finish_writes(ALL);
-    assert!(queue.queue.states.store.segments().all(|segment| !segment.is_hot()));
+    assert!(queue.queue.core.states.store.segments().all(|segment| !segment.is_hot()));
     queue.advance(500);
     assert_eq!((queue.dead_letters.len(), queue.loads.len(), queue.due_loads.len()), (20, 0, 0));
 }
@@ -164,7 +164,7 @@ fn an_unacknowledged_message_in_the_cold_store_expires_after_a_requeue() {
     assert_eq!(queue.queue.counts().ready, 0);
     queue.settle(Settlement::Requeue, BASIC_GET_CONSUMER, &[0]);
     queue.answer_loads();
-    assert_eq!(queue.queue.states.store.alive(), 0);
+    assert_eq!(queue.queue.core.states.store.alive(), 0);
 }
 
 #[test]

@@ -188,7 +188,7 @@ fn a_replay_keeps_no_more_ids_than_the_leader() {
         disk::records(&publish(&mut queue, &[id])).for_each(|changes| disk::replay(&mut replayed, changes));
         assert_eq!(replayed.id_bytes(), queue.id_bytes());
     }
-    assert_eq!(replayed.states.store.tables().ids().len(), 3);
+    assert_eq!(replayed.core.states.store.tables().ids().len(), 3);
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn a_delivered_message_leaves_no_due_time_behind() {
     queue.settle(Settlement::Ack, BASIC_GET_CONSUMER, &[0]);
     queue.consume(7, |_| {});
     queue.publish_expiring(2, 10_000);
-    assert_eq!((queue.queue.next_due_at_ms(), queue.queue.states.due_times.len()), (None, 0));
+    assert_eq!((queue.queue.next_due_at_ms(), queue.queue.core.states.due_times.len()), (None, 0));
 }
 
 #[test]

@@ -32,7 +32,7 @@ impl TestQueue {
     /// After every command the limits must hold and the byte count must be correct. After a change of limits
     /// this takes a few steps.
     pub(super) fn check_limits(&self) {
-        if self.queue.is_enforcing_limits {
+        if self.queue.core.is_enforcing_limits {
             return;
         }
         let ready = self.ready_usage();
@@ -41,7 +41,7 @@ impl TestQueue {
         {
             assert!(!self.exceeds_limits(ready), "{ready:?} exceed the limits");
         }
-        let counted = self.queue.states.limits().ready_bytes();
+        let counted = self.queue.core.states.limits().ready_bytes();
         assert_eq!(counted, if self.options.settings.max_length_bytes.is_some() { ready.1 } else { 0 });
     }
 
@@ -234,7 +234,7 @@ fn restarted(options: &Options, change: impl FnOnce(&mut ChunkWrite)) -> (TestQu
 fn body_lengths_are_known_after_a_restart() {
     let (mut queue, _) = restarted(&bytes_limit(209), |_| {});
     assert_eq!(
-        (queue.queue.states.limits().ready_bytes(), queue.queue.states.chunks_without_lengths()),
+        (queue.queue.core.states.limits().ready_bytes(), queue.queue.core.states.chunks_without_lengths()),
         (209, vec![])
     );
     publish_sizes(&mut queue, &[1]);
@@ -243,7 +243,7 @@ fn body_lengths_are_known_after_a_restart() {
     assert_eq!(queue.seqs(ExpectedState::Settled), [0, 1, 2, 3]);
     assert!(
         queue.loads.is_empty()
-            && queue.queue.states.store.segments().next().is_some_and(|segment| !segment.is_hot())
+            && queue.queue.core.states.store.segments().next().is_some_and(|segment| !segment.is_hot())
     );
     queue.drain();
 }
@@ -255,13 +255,13 @@ fn chunks_without_body_lengths_are_loaded_once() {
     };
     let (mut queue, _) = restarted(&bytes_limit(209), without_lengths);
     assert_eq!(
-        (queue.queue.states.limits().ready_bytes(), queue.queue.states.chunks_without_lengths()),
+        (queue.queue.core.states.limits().ready_bytes(), queue.queue.core.states.chunks_without_lengths()),
         (0, vec![0])
     );
     queue.advance(0);
     queue.answer_loads();
     assert_eq!(
-        (queue.queue.states.limits().ready_bytes(), queue.queue.states.chunks_without_lengths()),
+        (queue.queue.core.states.limits().ready_bytes(), queue.queue.core.states.chunks_without_lengths()),
         (209, vec![])
     );
     publish_sizes(&mut queue, &[1]);
@@ -272,7 +272,7 @@ fn chunks_without_body_lengths_are_loaded_once() {
     recovered.restore_chunk(0, &queue.cold[&0].descriptor).unwrap();
     recovered.set_options(bytes_limit(209));
     assert_eq!(
-        (recovered.states.limits().ready_bytes(), recovered.states.chunks_without_lengths()),
+        (recovered.core.states.limits().ready_bytes(), recovered.core.states.chunks_without_lengths()),
         (207, vec![])
     );
 }
@@ -281,7 +281,10 @@ fn chunks_without_body_lengths_are_loaded_once() {
 fn body_lengths_are_stored_only_with_a_limit_of_bytes() {
     let (queue, chunk) = restarted(&length_limit(30), |_| {});
     let segment = Segment::restore(chunk.first, &chunk.descriptor).unwrap();
-    assert_eq!((segment.knows_body_lengths(), queue.queue.states.chunks_without_lengths()), (false, vec![]));
+    assert_eq!(
+        (segment.knows_body_lengths(), queue.queue.core.states.chunks_without_lengths()),
+        (false, vec![])
+    );
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Random histories. [`TestQueue::apply`] checks the invariants after every command.
 
-use crate::broker::queue::MemoryPressure;
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, MemoryPressure, Options, Priorities, QueueCommand, Settlement,
+};
 
 use std::sync::Arc;
 
@@ -9,7 +11,6 @@ use proptest::prelude::*;
 use super::test_queue::{ExpectedState, TestQueue, message};
 use crate::broker::arguments::{Overflow, QueueType, RetrySettings, RetryType};
 use crate::broker::batch::Message;
-use crate::broker::queue::{BASIC_GET_CONSUMER, Options, Priorities, QueueCommand, Settlement};
 
 /// Maximum retry delay in these histories.
 const RETRY_MAX_MS: u64 = 1000;
@@ -284,10 +285,10 @@ impl TestQueue {
             self.answer_loads();
         }
         let mut ticks = 0;
-        while self.queue.is_enforcing_limits || self.queue.has_overdue_messages {
+        while self.queue.core.is_enforcing_limits || self.queue.core.has_overdue_messages {
             assert!(ticks < 1000, "the queue never becomes idle");
             ticks += 1;
-            if self.queue.dead_letters.must_wait(&self.queue.states) {
+            if self.queue.core.dead_letters.must_wait(&self.queue.core.states) {
                 self.complete_dead_letters(usize::MAX);
             }
             self.advance(0);
@@ -308,7 +309,7 @@ impl TestQueue {
         self.consume(id, |spec| spec.no_ack = true);
         self.finish_all_work();
         self.complete_dead_letters(usize::MAX);
-        assert_eq!((self.queue.states.store.alive(), self.seqs(ExpectedState::Ready)), (0, vec![]));
+        assert_eq!((self.queue.core.states.store.alive(), self.seqs(ExpectedState::Ready)), (0, vec![]));
         assert!(self.cold.is_empty(), "all chunks must be deleted");
     }
 }

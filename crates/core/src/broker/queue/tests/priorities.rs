@@ -47,7 +47,7 @@ fn get_all(queue: &mut TestQueue) -> Vec<u8> {
 }
 
 fn hot(queue: &TestQueue) -> Vec<u8> {
-    let hot = queue.queue.states.store.segments().filter(|segment| segment.is_hot());
+    let hot = queue.queue.core.states.store.segments().filter(|segment| segment.is_hot());
     hot.map(|segment| rank_of(segment.first())).collect()
 }
 
@@ -271,11 +271,11 @@ fn unused_priorities_need_no_memory() {
     let unused = size_of::<Queue>();
     assert!(unused < 1500, "an empty queue has {unused} bytes");
     let mut queue = test_queue(Options { priorities: Some(Priorities::up_to(255)), ..Options::default() });
-    assert_eq!((queue.queue.hot_bytes(), queue.queue.states.store.lanes().count()), (0, 1));
+    assert_eq!((queue.queue.hot_bytes(), queue.queue.core.states.store.lanes().count()), (0, 1));
     publish(&mut queue, &(0..=255).collect::<Vec<_>>());
-    assert_eq!(queue.queue.states.store.lanes().count(), 256);
+    assert_eq!(queue.queue.core.states.store.lanes().count(), 256);
     let last = queue.next_seq(7);
     queue.consume(7, |spec| spec.no_ack = true);
-    assert_eq!(queue.queue.states.store.lanes().count(), 1);
+    assert_eq!(queue.queue.core.states.store.lanes().count(), 1);
     assert_eq!(queue.next_seq(7), last, "message numbers must not be reused");
 }

@@ -27,7 +27,8 @@ fn work(queue: &mut TestQueue, ms_per_job: u64) -> usize {
         }
         queue.spill_within(SHARE_BYTES, MemoryPressure::Normal, usize::MAX);
         queue.finish_writes(usize::MAX);
-        let bytes: usize = queue.queue.states.store.segments().map(|segment| segment.bytes().len()).sum();
+        let bytes: usize =
+            queue.queue.core.states.store.segments().map(|segment| segment.bytes().len()).sum();
         assert!(ms_per_job == 0 || bytes <= SHARE_BYTES, "{bytes} bytes are in memory at job {seq}");
         queue.advance(ms_per_job);
         queue.settle(Settlement::Ack, 7, &[seq]);

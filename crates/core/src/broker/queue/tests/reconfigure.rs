@@ -92,7 +92,7 @@ fn only_messages_that_can_stay_are_loaded_and_counted() {
     queue.publish_segments(&[1, 2, 3, 4, 5, 6, 7, 8]);
     queue.spill(usize::MAX);
     queue.finish_writes(usize::MAX);
-    let cold = queue.queue.states.store.segments().filter(|segment| !segment.is_hot()).count();
+    let cold = queue.queue.core.states.store.segments().filter(|segment| !segment.is_hot()).count();
     assert!(cold >= 4, "{cold}");
     queue.change(bytes_limit(2 * 17 * 1024));
     let mut loaded = 0;
@@ -114,9 +114,9 @@ fn counted_body_lengths_are_saved() {
     while queue.load_chunk() {
         queue.tick_until_idle();
     }
-    assert!(!queue.queue.is_enforcing_limits);
+    assert!(!queue.queue.core.is_enforcing_limits);
     queue.checkpoint(0);
-    assert!(queue.queue.states.chunks_without_lengths().is_empty());
+    assert!(queue.queue.core.states.chunks_without_lengths().is_empty());
     for write in queue.cold.values() {
         let segment = super::super::store::Segment::restore(write.first, &write.descriptor).unwrap();
         assert!(segment.knows_body_lengths());
@@ -176,7 +176,7 @@ fn the_number_of_dead_letters_in_flight_is_limited() {
         queue.complete_dead_letters(1);
         queue.tick_until_idle();
     }
-    assert_eq!(queue.queue.states.store.alive(), 0);
+    assert_eq!(queue.queue.core.states.store.alive(), 0);
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn a_new_delivery_limit_counts_earlier_requeues() {
     queue.change(Options::default().with(|it| it.delivery_limit = Some(1)));
     queue.settle(Settlement::Requeue, 1, &[0]);
     queue.complete_dead_letters(1);
-    assert_eq!(queue.queue.states.store.alive(), 0);
+    assert_eq!(queue.queue.core.states.store.alive(), 0);
 }
 
 #[test]

@@ -325,7 +325,7 @@ fn small_logged_batches_before_a_chunk_share_a_segment() {
     queue.finish_writes(usize::MAX);
     let disk = DiskState::crash(&DiskState::default(), &queue.events, usize::MAX, 0);
     let recovered = disk.recover(durable(), None, 2000);
-    assert_eq!(recovered.queue.states.store.segments().next().unwrap().span(), 50);
+    assert_eq!(recovered.queue.core.states.store.segments().next().unwrap().span(), 50);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::{Options, bodies, disk, test_queue};
 use crate::broker::arguments::{RetrySettings, RetryType};
 use crate::broker::batch::Message;
 use crate::broker::exit::Exit;
+use crate::broker::queue::transactions::commits;
 use crate::broker::queue::{
     ChunkWrite, DeathReason, Digest, MemoryPressure, Priorities, Queue, QueueCommand, QueueCounts, Settlement,
 };
@@ -93,19 +94,19 @@ impl Follower {
                 matches!(expected.state, ExpectedState::Delayed(due_at_ms) if due_at_ms > queue.now_ms);
             // A message that drop-head has removed from its retry delay is in that delay again, like all dead letters
             // that had not left.
-            let restored_ms = queue.queue.states.retries().due_at_ms(*seq);
+            let restored_ms = queue.queue.core.states.retries().due_at_ms(*seq);
             let state = match restored_ms.filter(|_| expected.state == ExpectedState::Withheld) {
                 Some(due_at_ms) => ExpectedState::Delayed(due_at_ms),
                 None if is_delayed => expected.state,
                 None => ExpectedState::Ready,
             };
-            let is_rejected = leader.queue.states.store.tables().rejected().contains(seq);
+            let is_rejected = leader.queue.core.states.store.tables().rejected().contains(seq);
             let state = if is_rejected { expected.state } else { state };
             queue.model.insert(*seq, ExpectedMessage { state, was_delivered: true, ..expected.clone() });
         }
         // The first command would do this, but the checks begin before it.
         let mut effects = Vec::new();
-        queue.queue.resume_commits(&mut effects);
+        commits::resume(&mut queue.queue.core, &mut effects);
         effects.into_iter().for_each(|effect| queue.carry_out(effect));
         queue
     }
@@ -259,7 +260,10 @@ fn an_ack_of_the_previous_leaders_delivery_settles_expired_messages() {
     assert!(matches!(next.events.last(), Some(StoreEvent::Log(changes)) if changes.settled().eq([(0, 3)])));
     // Late results of the dead letters have no effect.
     next.apply(QueueCommand::DeadLettered(vec![0], Exit::DeadLettered));
-    assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (3, 0));
+    assert_eq!(
+        (next.dead_letters.len(), next.queue.core.dead_letters.in_flight(&next.queue.core.states)),
+        (3, 0)
+    );
     assert_empty_after_failover(&next);
 }
 
@@ -270,12 +274,15 @@ fn an_ack_settles_dead_letters_that_must_be_loaded_first() {
     next.finish_writes(usize::MAX);
     next.model.values_mut().for_each(|expected| expected.state = ExpectedState::Withheld);
     next.apply(QueueCommand::Settle(Settlement::Reject, 7, vec![(0, 3)]));
-    assert_eq!((next.dead_letters.len(), next.queue.dead_letters.pending_count()), (0, 3));
+    assert_eq!((next.dead_letters.len(), next.queue.core.dead_letters.pending_count()), (0, 3));
     mark_all_settled(&mut next);
     // This consumer had received the messages from an earlier leader.
     next.apply(QueueCommand::Settle(Settlement::Ack, 6, vec![(0, 3)]));
     next.answer_loads();
-    assert_eq!((next.dead_letters.len(), next.queue.dead_letters.in_flight(&next.queue.states)), (0, 0));
+    assert_eq!(
+        (next.dead_letters.len(), next.queue.core.dead_letters.in_flight(&next.queue.core.states)),
+        (0, 0)
+    );
     assert_empty_after_failover(&next);
 }
 
@@ -292,7 +299,7 @@ fn dead_letters_are_loaded_although_earlier_ones_were_acknowledged() {
     queue.apply(QueueCommand::Settle(Settlement::Ack, 6, vec![(0, 4)]));
     queue.answer_loads();
     assert_eq!(queue.dead_letters, [(4, DeathReason::Rejected)]);
-    assert_eq!(queue.queue.dead_letters.pending_count(), 0);
+    assert_eq!(queue.queue.core.dead_letters.pending_count(), 0);
 }
 
 #[test]
@@ -407,8 +414,8 @@ fn a_follower_with_a_long_history_stays_small() {
     }
     assert_eq!(follower.digest().alive, 0);
     assert!(follower.queue.hot_bytes() < 64 * 1024, "{}", follower.queue.hot_bytes());
-    assert!(follower.queue.states.store.segments().count() <= 1);
-    assert_eq!(follower.queue.states.due_times.len(), 0);
+    assert!(follower.queue.core.states.store.segments().count() <= 1);
+    assert_eq!(follower.queue.core.states.due_times.len(), 0);
 }
 
 #[test]

@@ -166,7 +166,7 @@ fn a_checkpoint_saves_new_requeue_counts() {
     recovered.replay(&Changes::of(changes));
     recovered.set_options(limited(5));
     recovered.finish_recovery(None, 2000);
-    assert_eq!((recovered.states.store.requeues(0), recovered.states.store.requeues(1)), (1, 0));
+    assert_eq!((recovered.core.states.store.requeues(0), recovered.core.states.store.requeues(1)), (1, 0));
     let mut effects = Vec::new();
     recovered.apply(QueueCommand::Get { no_ack: false }, 2000, &mut effects);
     assert_eq!(effects, [Effect::LoadChunk(0)]);

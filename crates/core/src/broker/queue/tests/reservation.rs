@@ -75,12 +75,13 @@ impl TestQueue {
         let bytes = split(&records).iter().map(|record| u64::from(batch::body_length(record))).sum::<u64>();
         let usage = self.usage_with_reserved();
         let fits = !self.exceeds_limits((usage.0 + count, usage.1 + bytes));
-        let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
+        let was_at_rest = !self.queue.core.is_enforcing_limits && !self.queue.core.has_overdue_messages;
         let (batch, mut effects) = (Batch::parse(records).unwrap(), Vec::new());
-        let before = self.queue.states.store.reserved_changes().count();
+        let before = self.queue.core.states.store.reserved_changes().count();
         let part = CommitPart { batch, settlements: Vec::new(), promised_to: None };
         let reserved = self.queue.reserve(part, Forwards::default(), self.now_ms, &mut effects).ok();
-        let appended = self.queue.states.store.reserved_changes().skip(before).filter_map(|it| it.appended());
+        let appended =
+            self.queue.core.states.store.reserved_changes().skip(before).filter_map(|it| it.appended());
         let batches = appended.map(|(first, batch)| (first, batch.clone())).collect();
         let numbered = reserved.map(|reserved| ReservedTransaction(batches, reserved));
         self.last_delivered.clear();
@@ -131,7 +132,7 @@ impl TestQueue {
             self.release(0);
         }
         while self.fill() {}
-        assert!(self.queue.states.store.reserved().next().is_none());
+        assert!(self.queue.core.states.store.reserved().next().is_none());
     }
 
     /// Reserves numbers for messages with these one-byte bodies.
@@ -190,7 +191,7 @@ fn failed_transactions_leave_no_messages() {
     queue.release(0);
     queue.consume(7, |spec| spec.no_ack = true);
     assert_eq!(bodies(&queue.take_delivered()), [1, 3]);
-    assert_eq!(queue.queue.states.store.alive(), 0);
+    assert_eq!(queue.queue.core.states.store.alive(), 0);
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn consecutive_transactions_share_a_segment() {
         queue.commit_and_fill();
         queue.commit_and_fill();
     }
-    assert_eq!(queue.queue.states.store.segments().count(), 1);
+    assert_eq!(queue.queue.core.states.store.segments().count(), 1);
     queue.drain();
 }
 
@@ -232,7 +233,7 @@ fn committed_messages_can_be_purged() {
     queue.get();
     assert_eq!(queue.seqs(ExpectedState::Ready), [1]);
     queue.purge();
-    assert_eq!((queue.queue.counts().ready, queue.queue.states.requeued().len()), (0, 0));
+    assert_eq!((queue.queue.counts().ready, queue.queue.core.states.requeued().len()), (0, 0));
 }
 
 #[test]

@@ -221,7 +221,7 @@ impl TestQueue {
         let mut next: BTreeMap<_, _> =
             priorities.map(|priority| (priority, self.next_seq(priority))).collect();
         let mut accepted = Vec::new();
-        let was_at_rest = !self.queue.is_enforcing_limits && !self.queue.has_overdue_messages;
+        let was_at_rest = !self.queue.core.is_enforcing_limits && !self.queue.core.has_overdue_messages;
         self.last_delivered.clear();
         let mut effects = Vec::new();
         self.queue.apply(QueueCommand::Enqueue(batch.clone(), Source::Publisher), self.now_ms, &mut effects);
@@ -239,7 +239,7 @@ impl TestQueue {
             *next += 1;
         }
         effects.into_iter().for_each(|effect| self.carry_out(effect));
-        if was_at_rest && !self.queue.has_overdue_messages {
+        if was_at_rest && !self.queue.core.has_overdue_messages {
             self.check_rejections(messages, before, &accepted);
         }
         if self.options.priorities.is_some() && self.options.settings.overflow != Overflow::DropHead {
@@ -263,7 +263,7 @@ impl TestQueue {
 
     /// Returns the number that the next message with this priority gets.
     pub(super) fn next_seq(&self, priority: u8) -> u64 {
-        self.queue.states.store.next_seq(self.options.lane_base(LaneUse::Own(priority)))
+        self.queue.core.states.store.next_seq(self.options.lane_base(LaneUse::Own(priority)))
     }
 
     /// Publishes a batch of persistent messages with these one-byte bodies.
@@ -459,7 +459,7 @@ impl TestQueue {
 
     /// Lets the queue add more of the messages that were loaded. Returns whether there were any.
     fn continue_loading(&mut self) -> bool {
-        let is_adding = self.queue.due_loading.is_adding();
+        let is_adding = self.queue.core.due_loading.is_adding();
         if is_adding {
             self.advance(0);
         }

@@ -1,22 +1,28 @@
 //! A queue's part of a `tx.commit`. It is decided first, then logged, and only then takes effect.
 //!
-//! [`Queue::reserve`] makes all checks, and turns the part into changes: the new messages with their numbers, IDs and
+//! [`Queue::reserve`](crate::broker::queue::Queue::reserve) makes all checks, and turns the part into changes: the new messages with their numbers, IDs and
 //! sequence numbers, the settlements, and the offsets of streams. The caller logs the changes of all queues in one
 //! record, and then sends [`crate::broker::queue::QueueCommand::Commit`], which applies exactly these. A restart applies the same
 //! record, so it has nothing to check again, and cannot find a message without its ID.
 //!
 //! Between the two steps the messages are in no queue, so they cannot be delivered, expire or be stored. They count
-//! towards the limits, and their IDs and numbers are claimed, see [`Queue::must_wait`].
+//! towards the limits, and their IDs and numbers are claimed, see [`Queue::must_wait`](crate::broker::queue::Queue::must_wait).
 
 use serde::{Deserialize, Serialize};
 
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::Exit;
 use crate::broker::ids::QueueId;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::incoming::admission::{Claims, Verdict};
 use crate::broker::queue::incoming::producers::TOO_MANY_PRODUCERS;
+use crate::broker::queue::incoming::{admission, producers, publishing};
+use crate::broker::queue::kinds::Kind;
+use crate::broker::queue::kinds::stream::commands;
 use crate::broker::queue::store::{Change, Forward, LARGE_SEGMENT_BYTES, Promise, SEGMENT_BYTES_MAX};
-use crate::broker::queue::{Changes, CommitKey, CommitSettlement, DeathReason, Effect, Queue, TransactionId};
+use crate::broker::queue::{
+    Changes, CommitKey, CommitSettlement, DeathReason, Effect, TransactionId, expiry, kinds,
+};
 use crate::broker::role::QueueRole;
 use crate::broker::source::Source;
 use crate::broker::undeliverable::ObjectName;
@@ -40,7 +46,7 @@ pub struct CommitPart {
 /// The parts of a transaction for queues in other places, which the deciding queue sends on.
 #[derive(Clone, Debug, Default)]
 pub struct Forwards {
-    /// See [`Queue::is_forwarding`].
+    /// See [`Queue::is_forwarding`](crate::broker::queue::Queue::is_forwarding).
     pub token: u64,
     pub parts: Vec<ForwardedPart>,
 }
@@ -88,283 +94,254 @@ pub(in crate::broker::queue) struct PendingCommit {
     publisher: u32,
 }
 
-impl Queue {
-    /// Whether these messages must wait until the reserved commits have ended, because one repeats an ID or a sequence
-    /// number of such a commit.
-    ///
-    /// Neither answer would be right before that. If the message were dropped as a duplicate and the commit then failed,
-    /// a confirmed message would be lost. If it were stored and the commit succeeded, the queue would have it twice.
-    #[must_use]
-    #[inline]
-    pub fn must_wait(&self, batch: &Batch) -> bool {
-        self.commits.iter().any(|commit| commit.claims.are_repeated_in(self, batch))
-    }
+/// Whether these messages must wait until the reserved commits have ended, because one repeats an ID or a sequence
+/// number of such a commit.
+///
+/// Neither answer would be right before that. If the message were dropped as a duplicate and the commit then failed,
+/// a confirmed message would be lost. If it were stored and the commit succeeded, the queue would have it twice.
+#[inline]
+pub(in crate::broker::queue) fn must_wait(core: &Core, batch: &Batch) -> bool {
+    core.commits.iter().any(|commit| commit.claims.are_repeated_in(core, batch))
+}
 
-    /// Whether a commit is reserved, and has not taken effect yet.
-    #[must_use]
-    #[inline]
-    pub fn has_reservations(&self) -> bool {
-        !self.commits.is_empty()
-    }
+/// Whether a commit is reserved, and has not taken effect yet.
+#[inline]
+pub(in crate::broker::queue) fn has_reservations(core: &Core) -> bool {
+    !core.commits.is_empty()
+}
 
-    /// Checks whether the queue would accept its part now, and appends the effects of due work.
-    ///
-    /// # Errors
-    /// Returns why it would not.
-    pub fn check_commit(
-        &mut self,
-        part: &CommitPart,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<(), PartRefusal> {
-        self.answer(now_ms, effects, |queue, _| queue.judge_part(part, now_ms).map(drop))
+/// Checks the queue's part of a transaction, and turns it into changes that take effect with [`commit`].
+pub(in crate::broker::queue) fn reserve(
+    core: &mut Core,
+    kind: &mut Kind,
+    part: CommitPart,
+    forwards: Forwards,
+    now_ms: u64,
+) -> Result<Reserved, PartRefusal> {
+    let (mut part, token) =
+        (CommitPart { batch: kinds::adapt_batch(core, part.batch), ..part }, forwards.token);
+    if forwards.parts.iter().any(|it| it.has_promise) && core.states.store.tables().is_abandoned(token) {
+        return Err(PartRefusal::Rule(ABANDONED.to_owned()));
     }
+    let (verdicts, claims) = judge_part(core, kind, &part, now_ms)?;
+    if part.batch.count > 0 {
+        commands::skip_restored_offsets(core, now_ms);
+    }
+    let mut changes = Vec::new();
+    if let Some(TransactionId { deciding, token }) = part.promised_to {
+        let settlements = std::mem::take(&mut part).settlements;
+        let promise = Box::new(Promise { deciding, settlements, since_ms: now_ms });
+        changes.extend((!promise.settlements.is_empty()).then_some(Change::Promise(token, Some(promise))));
+    } else {
+        changes = kind.settlement_changes(&part.settlements, now_ms);
+        add_publish_changes(core, kind, &part.batch, &verdicts, now_ms, &mut changes);
+    }
+    let number = core.states.store.issue_stamp();
+    let forward = |ForwardedPart { target, name, has_promise, batch }| Forward {
+        number,
+        target,
+        name,
+        token,
+        has_promise,
+        records: batch.records,
+    };
+    changes.extend(forwards.parts.into_iter().map(forward).map(Box::new).map(Change::Forward));
+    core.states.store.reserve(number, changes);
+    let CommitPart { batch: Batch { count, publisher, .. }, settlements, .. } = part;
+    core.commits.push(PendingCommit { number, claims, settlements, published: count.into(), publisher });
+    let changes =
+        if core.options.replicated { None } else { core.states.store.take_reserved_changes(number) };
+    // Even an empty record makes the commit wait for the first copies of its duplicates.
+    let changes = changes.filter(|changes| !changes.is_empty() || core.options.drops_duplicates());
+    Ok(Reserved { number, changes })
+}
 
-    /// Decides the queue's part, unless it [must wait](Self::must_wait).
-    ///
-    /// # Errors
-    /// Returns why the queue refuses it. Nothing of the part has an effect then.
-    pub fn reserve(
-        &mut self,
-        part: CommitPart,
-        forwards: Forwards,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<Reserved, PartRefusal> {
-        debug_assert!(!self.must_wait(&part.batch), "the outcome of an earlier commit is needed first");
-        self.answer(now_ms, effects, |queue, _| {
-            let (mut part, token) =
-                (CommitPart { batch: queue.adapt_batch(part.batch), ..part }, forwards.token);
-            if forwards.parts.iter().any(|it| it.has_promise)
-                && queue.states.store.tables().is_abandoned(token)
-            {
-                return Err(PartRefusal::Rule(ABANDONED.to_owned()));
+/// Returns the verdict for each message, unless the queue has no checks.
+pub(in crate::broker::queue) fn judge_part(
+    core: &mut Core,
+    kind: &Kind,
+    part: &CommitPart,
+    now_ms: u64,
+) -> Result<(Vec<Verdict>, Claims), PartRefusal> {
+    kind.check_settlements(core, &part.settlements)?;
+    if !admission::has_checks(core, Source::Publisher) {
+        return Ok(Default::default());
+    }
+    let batch = kinds::adapt_batch(core, part.batch.clone());
+    let producers_max = producers::make_room(core, Source::Publisher, &batch, now_ms);
+    let finals = part.settlements.iter().filter(|settlement| settlement.is_final());
+    let settled: Vec<_> = finals.flat_map(|settlement| settlement.ranges.iter().copied()).collect();
+    let mut gate = admission::gate(core, kind, Source::Publisher, producers_max, &settled, now_ms);
+    let mut verdicts = Vec::new();
+    for message in batch::messages(&batch.records) {
+        let reason = match gate.judge(&message) {
+            Verdict::Full => "is full and rejects publishes".to_owned(),
+            Verdict::NoRoom => NO_ROOM.to_owned(),
+            Verdict::AboveShare => "rejects publishes of a tenant that has more than its share".to_owned(),
+            Verdict::TooManyProducers => {
+                producers::count_refused_producer(core, &message, batch.count, now_ms);
+                format!("refuses a producer: {TOO_MANY_PRODUCERS}")
             }
-            let (verdicts, claims) = queue.judge_part(&part, now_ms)?;
-            if part.batch.count > 0 {
-                queue.skip_restored_offsets(now_ms);
+            verdict @ (Verdict::Accepted | Verdict::RepeatedNumber | Verdict::RepeatedId) => {
+                verdicts.push(verdict);
+                continue;
             }
-            let mut changes = Vec::new();
-            if let Some(TransactionId { deciding, token }) = part.promised_to {
-                let settlements = std::mem::take(&mut part).settlements;
-                let promise = Box::new(Promise { deciding, settlements, since_ms: now_ms });
-                changes.extend(
-                    (!promise.settlements.is_empty()).then_some(Change::Promise(token, Some(promise))),
-                );
-            } else {
-                changes = queue.settlement_changes(&part.settlements, now_ms);
-                queue.add_publish_changes(&part.batch, &verdicts, now_ms, &mut changes);
-            }
-            let number = queue.states.store.issue_stamp();
-            let forward = |ForwardedPart { target, name, has_promise, batch }| Forward {
-                number,
-                target,
-                name,
-                token,
-                has_promise,
-                records: batch.records,
-            };
-            changes.extend(forwards.parts.into_iter().map(forward).map(Box::new).map(Change::Forward));
-            queue.states.store.reserve(number, changes);
-            let CommitPart { batch: Batch { count, publisher, .. }, settlements, .. } = part;
-            queue.commits.push(PendingCommit {
-                number,
-                claims,
-                settlements,
-                published: count.into(),
-                publisher,
-            });
-            let changes = if queue.options.replicated {
-                None
-            } else {
-                queue.states.store.take_reserved_changes(number)
-            };
-            // Even an empty record makes the commit wait for the first copies of its duplicates.
-            let changes = changes.filter(|changes| !changes.is_empty() || queue.options.drops_duplicates());
-            Ok(Reserved { number, changes })
-        })
-    }
-
-    /// Returns the verdict for each message, unless the queue has no checks.
-    fn judge_part(&mut self, part: &CommitPart, now_ms: u64) -> Result<(Vec<Verdict>, Claims), PartRefusal> {
-        self.check_settlements(&part.settlements)?;
-        if !self.has_checks(Source::Publisher) {
-            return Ok(Default::default());
-        }
-        let batch = self.adapt_batch(part.batch.clone());
-        let producers_max = self.make_room_for_producers(Source::Publisher, &batch, now_ms);
-        let finals = part.settlements.iter().filter(|settlement| settlement.is_final());
-        let settled: Vec<_> = finals.flat_map(|settlement| settlement.ranges.iter().copied()).collect();
-        let mut gate = self.gate(Source::Publisher, producers_max, &settled, now_ms);
-        let mut verdicts = Vec::new();
-        for message in batch::messages(&batch.records) {
-            let reason = match gate.judge(&message) {
-                Verdict::Full => "is full and rejects publishes".to_owned(),
-                Verdict::NoRoom => NO_ROOM.to_owned(),
-                Verdict::AboveShare => {
-                    "rejects publishes of a tenant that has more than its share".to_owned()
-                }
-                Verdict::TooManyProducers => {
-                    self.count_refused_producer(&message, batch.count, now_ms);
-                    format!("refuses a producer: {TOO_MANY_PRODUCERS}")
-                }
-                verdict @ (Verdict::Accepted | Verdict::RepeatedNumber | Verdict::RepeatedId) => {
-                    verdicts.push(verdict);
-                    continue;
-                }
-            };
-            return Err(PartRefusal::Rule(reason));
-        }
-        Ok((verdicts, gate.into_claims()))
-    }
-
-    fn add_publish_changes(
-        &mut self,
-        batch: &Batch,
-        verdicts: &[Verdict],
-        now_ms: u64,
-        changes: &mut Vec<Change>,
-    ) {
-        let (mut rest, mut accepted) = (batch.clone(), batch.clone());
-        for run in verdicts.chunk_by(|one, other| one == other) {
-            let mut left = run.iter();
-            let messages = rest.split_while(|_| left.next().is_some());
-            self.add_sequence_changes(Source::Publisher, &messages, run[0], now_ms, changes);
-        }
-        if verdicts.iter().any(|verdict| *verdict != Verdict::Accepted) {
-            let judged = batch::messages(&batch.records).zip(verdicts);
-            accepted = Batch::of(
-                judged.filter(|(_, verdict)| **verdict == Verdict::Accepted).map(|(message, _)| message),
-            );
-        }
-        if accepted.count > 0 {
-            let mut added = Vec::new();
-            self.add_message_changes(accepted, false, now_ms, &mut added);
-            added.into_iter().for_each(|change| add_in_pieces(change, changes));
-        }
-    }
-
-    /// Applies a reserved part, whose changes are in the log or will be logged with this command.
-    pub(in crate::broker::queue) fn commit(&mut self, number: u64, now_ms: u64, effects: &mut Vec<Effect>) {
-        let Some(commit) = self.take_commit(number) else { return };
-        // A requeued message comes before a copy that follows it, unless it has expired. New messages are added after the
-        // expiry, because with a time to live of 0 they may still be delivered at once.
-        self.apply_settlements(commit.settlements.iter().filter(|it| !it.is_final()), now_ms, effects);
-        self.expire(now_ms, effects);
-        let changes = self.states.store.commit(number);
-        self.apply_settlements(commit.settlements.iter().filter(|it| it.is_final()), now_ms, effects);
-        let stored: u64 =
-            changes.iter().filter_map(Change::appended).map(|(_, batch)| u64::from(batch.count)).sum();
-        self.counters.messages.publish += commit.published;
-        self.states.pass_through(Exit::Duplicate, commit.published - stored);
-        self.note_sequences(&changes, commit.publisher, now_ms, effects);
-        self.on_added(&changes, true, effects);
-        if changes.iter().any(|change| matches!(change, Change::Forward(_))) {
-            self.send_forwards(|forward| forward.number == number, effects);
-        }
-    }
-
-    pub(in crate::broker::queue) fn apply_settlements<'s>(
-        &mut self,
-        settlements: impl IntoIterator<Item = &'s CommitSettlement>,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        for CommitSettlement { consumer, kind, ranges, .. } in settlements {
-            consumer.iter().for_each(|id| self.settle(*kind, *id, ranges, now_ms, effects));
-        }
-    }
-
-    pub(in crate::broker::queue) fn abort(&mut self, number: u64) {
-        self.take_commit(number);
-        self.states.store.abort(number);
-    }
-
-    fn take_commit(&mut self, number: u64) -> Option<PendingCommit> {
-        let at = self.commits.iter().position(|commit| commit.number == number)?;
-        Some(self.commits.remove(at))
-    }
-
-    fn send_forwards(&self, is_sent: impl Fn(&Forward) -> bool, effects: &mut Vec<Effect>) {
-        let forwards = self.states.store.tables().forwards().filter(|it| is_sent(it));
-        effects.extend(forwards.map(|it| match it.has_promise {
-            true => Effect::SendOutcome { target: it.target, token: it.token },
-            false => self.forward_messages(it),
-        }));
-    }
-
-    fn forward_messages(&self, forward: &Forward) -> Effect {
-        let Forward { number, target, name, records, .. } = forward.clone();
-        let (completed_below, batch) =
-            (self.states.store.commits_completed_below(), Batch::parse(records).unwrap_or_default());
-        Effect::Forward { target, name, number, completed_below, batch: Box::new(batch) }
-    }
-
-    /// Continues with the messages for a target that has learned the outcome.
-    pub(in crate::broker::queue) fn outcome_sent(
-        &mut self,
-        target: QueueId,
-        token: u64,
-        is_logged: bool,
-        effects: &mut Vec<Effect>,
-    ) {
-        let forward =
-            self.states.store.tables().forwards().find(|it| (it.target, it.token) == (target, token));
-        match forward {
-            None => {}
-            Some(_) if !is_logged => effects.push(Effect::SendOutcome { target, token }),
-            Some(forward) if !forward.records.is_empty() => effects.push(self.forward_messages(forward)),
-            Some(&Forward { number, .. }) => self.states.store.record(&Change::Forwarded(number, target)),
-        }
-    }
-
-    /// Completes what was unfinished before a restart or leader change: sends the messages of commits again, and
-    /// dead-letters those that were rejected or have exceeded the delivery limit.
-    pub(in crate::broker::queue) fn resume_commits(&mut self, effects: &mut Vec<Effect>) {
-        self.send_forwards(|_| true, effects);
-        let tables = self.states.store.tables();
-        // A released delayed message waits for its due time. Sent now, one that a job has released would arrive early.
-        let has_half_messages = self.options.role == QueueRole::HalfMessages;
-        let released = tables.released().keys().filter(|_| has_half_messages);
-        let released = released.map(|seq| (*seq, DeathReason::Committed));
-        let reason = |seq| match self.options.settings.delivery_limit {
-            Some(limit) if u64::from(self.states.store.requeues(seq)) > limit => DeathReason::DeliveryLimit,
-            _ => DeathReason::Rejected,
         };
-        let leaving: Vec<_> =
-            released.chain(tables.rejected().iter().map(|seq| (*seq, reason(*seq)))).collect();
-        for (seq, reason) in leaving {
-            if self.states.is_ready(seq) {
-                self.dead_letters.send_later(&mut self.states, seq, reason);
-            } else if reason != DeathReason::Committed && self.states.cancel_retry(seq) {
-                self.dead_letters.send(&self.states, seq, reason, effects);
-            }
+        return Err(PartRefusal::Rule(reason));
+    }
+    Ok((verdicts, gate.into_claims()))
+}
+
+fn add_publish_changes(
+    core: &mut Core,
+    kind: &mut Kind,
+    batch: &Batch,
+    verdicts: &[Verdict],
+    now_ms: u64,
+    changes: &mut Vec<Change>,
+) {
+    let (mut rest, mut accepted) = (batch.clone(), batch.clone());
+    for run in verdicts.chunk_by(|one, other| one == other) {
+        let mut left = run.iter();
+        let messages = rest.split_while(|_| left.next().is_some());
+        producers::add_sequence_changes(core, Source::Publisher, &messages, run[0], now_ms, changes);
+    }
+    if verdicts.iter().any(|verdict| *verdict != Verdict::Accepted) {
+        let judged = batch::messages(&batch.records).zip(verdicts);
+        accepted = Batch::of(
+            judged.filter(|(_, verdict)| **verdict == Verdict::Accepted).map(|(message, _)| message),
+        );
+    }
+    if accepted.count > 0 {
+        let mut added = Vec::new();
+        publishing::add_message_changes(core, kind, accepted, false, now_ms, &mut added);
+        added.into_iter().for_each(|change| add_in_pieces(change, changes));
+    }
+}
+
+/// Applies a reserved part, whose changes are in the log or will be logged with this command.
+pub(in crate::broker::queue) fn commit(
+    core: &mut Core,
+    kind: &mut Kind,
+    number: u64,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let Some(commit) = take_commit(core, number) else { return };
+    // A requeued message comes before a copy that follows it, unless it has expired. New messages are added after the
+    // expiry, because with a time to live of 0 they may still be delivered at once.
+    apply_settlements(core, kind, commit.settlements.iter().filter(|it| !it.is_final()), now_ms, effects);
+    expiry::expire(core, kind, now_ms, effects);
+    let changes = core.states.store.commit(number);
+    apply_settlements(core, kind, commit.settlements.iter().filter(|it| it.is_final()), now_ms, effects);
+    let stored: u64 =
+        changes.iter().filter_map(Change::appended).map(|(_, batch)| u64::from(batch.count)).sum();
+    core.counters.messages.publish += commit.published;
+    core.states.pass_through(Exit::Duplicate, commit.published - stored);
+    producers::note_sequences(core, &changes, commit.publisher, now_ms, effects);
+    publishing::on_added(core, kind, &changes, true, effects);
+    if changes.iter().any(|change| matches!(change, Change::Forward(_))) {
+        send_forwards(core, |forward| forward.number == number, effects);
+    }
+}
+
+pub(in crate::broker::queue) fn apply_settlements<'s>(
+    core: &mut Core,
+    kind: &mut Kind,
+    settlements: impl IntoIterator<Item = &'s CommitSettlement>,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    for CommitSettlement { consumer, kind: settlement, ranges, .. } in settlements {
+        if let Some(id) = consumer {
+            kind.settle(core, *settlement, *id, ranges, now_ms, effects);
         }
     }
+}
 
-    /// Whether a target has not yet stored its messages of the transaction with this [`Forwards::token`].
-    #[must_use]
-    pub fn is_forwarding(&self, token: u64) -> bool {
-        self.states.store.tables().forwards().any(|forward| forward.token == token)
-    }
+pub(in crate::broker::queue) fn abort(core: &mut Core, number: u64) {
+    take_commit(core, number);
+    core.states.store.abort(number);
+}
 
-    /// Returns the number of decided transactions whose messages have not reached all their targets.
-    #[must_use]
-    pub fn pending_commits(&self) -> u64 {
-        let mut numbers: Vec<_> =
-            self.states.store.tables().forwards().map(|forward| forward.number).collect();
-        numbers.dedup();
-        numbers.len() as u64
-    }
+fn take_commit(core: &mut Core, number: u64) -> Option<PendingCommit> {
+    let at = core.commits.iter().position(|commit| commit.number == number)?;
+    Some(core.commits.remove(at))
+}
 
-    /// Returns the key by which targets recognise a committed half message of this queue, whose ID is `source`.
-    #[must_use]
-    pub fn commit_key(&self, source: QueueId, seq: u64) -> Option<CommitKey> {
-        // Delayed messages are released too, but travel as dead letters, which a full target may refuse.
-        self.options.features().transactions.as_ref()?;
-        let number = *self.states.store.tables().released().get(&seq)?;
-        Some(CommitKey { source, number, completed_below: self.states.store.commits_completed_below() })
+fn send_forwards(core: &Core, is_sent: impl Fn(&Forward) -> bool, effects: &mut Vec<Effect>) {
+    let forwards = core.states.store.tables().forwards().filter(|it| is_sent(it));
+    effects.extend(forwards.map(|it| match it.has_promise {
+        true => Effect::SendOutcome { target: it.target, token: it.token },
+        false => forward_messages(core, it),
+    }));
+}
+
+fn forward_messages(core: &Core, forward: &Forward) -> Effect {
+    let Forward { number, target, name, records, .. } = forward.clone();
+    let (completed_below, batch) =
+        (core.states.store.commits_completed_below(), Batch::parse(records).unwrap_or_default());
+    Effect::Forward { target, name, number, completed_below, batch: Box::new(batch) }
+}
+
+/// Continues with the messages for a target that has learned the outcome.
+pub(in crate::broker::queue) fn outcome_sent(
+    core: &mut Core,
+    target: QueueId,
+    token: u64,
+    is_logged: bool,
+    effects: &mut Vec<Effect>,
+) {
+    let forward = core.states.store.tables().forwards().find(|it| (it.target, it.token) == (target, token));
+    match forward {
+        None => {}
+        Some(_) if !is_logged => effects.push(Effect::SendOutcome { target, token }),
+        Some(forward) if !forward.records.is_empty() => effects.push(forward_messages(core, forward)),
+        Some(&Forward { number, .. }) => core.states.store.record(&Change::Forwarded(number, target)),
     }
+}
+
+/// Completes what was unfinished before a restart or leader change: sends the messages of commits again, and
+/// dead-letters those that were rejected or have exceeded the delivery limit.
+pub(in crate::broker::queue) fn resume(core: &mut Core, effects: &mut Vec<Effect>) {
+    send_forwards(core, |_| true, effects);
+    let tables = core.states.store.tables();
+    // A released delayed message waits for its due time. Sent now, one that a job has released would arrive early.
+    let has_half_messages = core.options.role == QueueRole::HalfMessages;
+    let released = tables.released().keys().filter(|_| has_half_messages);
+    let released = released.map(|seq| (*seq, DeathReason::Committed));
+    let reason = |seq| match core.options.settings.delivery_limit {
+        Some(limit) if u64::from(core.states.store.requeues(seq)) > limit => DeathReason::DeliveryLimit,
+        _ => DeathReason::Rejected,
+    };
+    let leaving: Vec<_> = released.chain(tables.rejected().iter().map(|seq| (*seq, reason(*seq)))).collect();
+    for (seq, reason) in leaving {
+        if core.states.is_ready(seq) {
+            core.dead_letters.send_later(&mut core.states, seq, reason);
+        } else if reason != DeathReason::Committed && core.states.cancel_retry(seq) {
+            core.dead_letters.send(&core.states, seq, reason, effects);
+        }
+    }
+}
+
+/// Whether a target has not yet stored its messages of the transaction with this [`Forwards::token`].
+pub(in crate::broker::queue) fn is_forwarding(core: &Core, token: u64) -> bool {
+    core.states.store.tables().forwards().any(|forward| forward.token == token)
+}
+
+/// Returns the number of decided transactions whose messages have not reached all their targets.
+pub(in crate::broker::queue) fn pending_commits(core: &Core) -> u64 {
+    let mut numbers: Vec<_> = core.states.store.tables().forwards().map(|forward| forward.number).collect();
+    numbers.dedup();
+    numbers.len() as u64
+}
+
+/// Returns the key by which targets recognise a committed half message of this queue, whose ID is `source`.
+pub(in crate::broker::queue) fn commit_key(core: &Core, source: QueueId, seq: u64) -> Option<CommitKey> {
+    // Delayed messages are released too, but travel as dead letters, which a full target may refuse.
+    core.options.features().transactions.as_ref()?;
+    let number = *core.states.store.tables().released().get(&seq)?;
+    Some(CommitKey { source, number, completed_below: core.states.store.commits_completed_below() })
 }
 
 /// Adds a change, and divides it if it has many megabytes of messages.

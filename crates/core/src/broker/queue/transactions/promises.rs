@@ -20,8 +20,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::broker::ids::QueueId;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::Kind;
 use crate::broker::queue::store::{Change, Promise};
-use crate::broker::queue::{Effect, Queue, Settlement};
+use crate::broker::queue::transactions::commits;
+use crate::broker::queue::{Effect, Settlement};
 
 /// The time until a queue asks for an outcome, and between its questions. A question fails a transaction that is not decided
 /// yet, so this is longer than a change of the leader.
@@ -35,63 +38,57 @@ pub struct TransactionId {
     pub token: u64,
 }
 
-impl Queue {
-    /// Gives up a transaction for good, unless this queue has decided it already. Returns whether it is given up.
-    ///
-    /// The answer is valid only when the record of this command is durable. There is one even for a repeated question,
-    /// because only its commit proves that no other leader has taken over.
-    pub fn abandon(&mut self, token: u64, now_ms: u64, effects: &mut Vec<Effect>) -> bool {
-        self.answer(now_ms, effects, |queue, _| {
-            let decides = |change: &Change| matches!(change, Change::Forward(it) if it.token == token);
-            let is_known = queue.is_forwarding(token) || queue.states.store.reserved_changes().any(decides);
-            if !is_known {
-                queue.states.store.record(&Change::Abandon(token));
-            }
-            !is_known
-        })
+/// Returns false if the queue has decided the transaction already.
+pub(in crate::broker::queue) fn abandon(core: &mut Core, token: u64) -> bool {
+    let decides = |change: &Change| matches!(change, Change::Forward(it) if it.token == token);
+    let is_known = commits::is_forwarding(core, token) || core.states.store.reserved_changes().any(decides);
+    if !is_known {
+        core.states.store.record(&Change::Abandon(token));
     }
+    !is_known
+}
 
-    /// Settles the promised messages as their transaction has asked, or requeues them if it has failed.
-    ///
-    /// This is logged even if the promise is unknown. A former leader may lack it, and must not be able to tell
-    /// the deciding queue that it can forget the transaction.
-    pub(in crate::broker::queue) fn end_promise(
-        &mut self,
-        token: u64,
-        is_committed: bool,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let promise = self.states.store.tables().promises().get(&token);
-        let mut settlements = promise.map(|it| it.settlements.clone()).unwrap_or_default();
-        self.states.store.record(&Change::Promise(token, None));
-        if !is_committed {
-            settlements.iter_mut().for_each(|settlement| settlement.kind = Settlement::Withdraw);
-        }
-        for change in self.settlement_changes(&settlements, now_ms) {
-            match change {
-                // The settlement below removes and counts them.
-                Change::Settle(_) => {}
-                // A transient message does not survive a restart, but its promise does.
-                Change::Rejected(seq) if !self.contains(seq) => {}
-                change => self.states.store.record(&change),
-            }
-        }
-        self.apply_settlements(&settlements, now_ms, effects);
+/// Settles the promised messages as their transaction has asked, or requeues them if it has failed.
+///
+/// This is logged even if the promise is unknown. A former leader may lack it, and must not be able to tell
+/// the deciding queue that it can forget the transaction.
+pub(in crate::broker::queue) fn end_promise(
+    core: &mut Core,
+    kind: &mut Kind,
+    token: u64,
+    is_committed: bool,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let promise = core.states.store.tables().promises().get(&token);
+    let mut settlements = promise.map(|it| it.settlements.clone()).unwrap_or_default();
+    core.states.store.record(&Change::Promise(token, None));
+    if !is_committed {
+        settlements.iter_mut().for_each(|settlement| settlement.kind = Settlement::Withdraw);
     }
-
-    pub(in crate::broker::queue) fn next_question_ms(&self) -> Option<u64> {
-        self.states.store.tables().promises().values().map(|it| it.since_ms + QUESTION_DELAY_MS).min()
-    }
-
-    /// Asks for the outcomes that are overdue, also if the clock was set back.
-    pub(in crate::broker::queue) fn ask_about_promises(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let promises = self.states.store.tables().promises().iter();
-        let overdue = promises.filter(|(_, promise)| promise.since_ms.abs_diff(now_ms) >= QUESTION_DELAY_MS);
-        for (token, promise) in overdue.map(|(token, it)| (*token, it.clone())).collect::<Vec<_>>() {
-            effects.push(Effect::AskForOutcome(TransactionId { deciding: promise.deciding, token }));
-            let promise = Box::new(Promise { since_ms: now_ms, ..promise });
-            self.states.store.record(&Change::Promise(token, Some(promise)));
+    for change in kind.settlement_changes(&settlements, now_ms) {
+        match change {
+            // The settlement below removes and counts them.
+            Change::Settle(_) => {}
+            // A transient message does not survive a restart, but its promise does.
+            Change::Rejected(seq) if !core.contains(seq) => {}
+            change => core.states.store.record(&change),
         }
+    }
+    commits::apply_settlements(core, kind, &settlements, now_ms, effects);
+}
+
+pub(in crate::broker::queue) fn next_question_ms(core: &Core) -> Option<u64> {
+    core.states.store.tables().promises().values().map(|it| it.since_ms + QUESTION_DELAY_MS).min()
+}
+
+/// Asks for the outcomes that are overdue, also if the clock was set back.
+pub(in crate::broker::queue) fn ask_about_promises(core: &mut Core, now_ms: u64, effects: &mut Vec<Effect>) {
+    let promises = core.states.store.tables().promises().iter();
+    let overdue = promises.filter(|(_, promise)| promise.since_ms.abs_diff(now_ms) >= QUESTION_DELAY_MS);
+    for (token, promise) in overdue.map(|(token, it)| (*token, it.clone())).collect::<Vec<_>>() {
+        effects.push(Effect::AskForOutcome(TransactionId { deciding: promise.deciding, token }));
+        let promise = Box::new(Promise { since_ms: now_ms, ..promise });
+        core.states.store.record(&Change::Promise(token, Some(promise)));
     }
 }

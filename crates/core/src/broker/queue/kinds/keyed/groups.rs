@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::parked::Parked;
 use crate::broker::arguments::KeySettings;
 use crate::broker::maps::{HashState, Map, Set};
+use crate::broker::queue::core::Core;
 use crate::broker::queue::operators::operations::first_by_key;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::SegmentPosition;
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Queue, WaitReason};
+use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, WaitReason};
 
 /// A hash of the key. Groups with the same one would only wait for each other.
 type GroupId = u64;
@@ -142,16 +143,16 @@ impl Groups {
     /// Decides whether a message in memory may be delivered now. Otherwise its group keeps it.
     pub(super) fn admit(
         &mut self,
-        queue: &Queue,
+        core: &Core,
         at: SegmentPosition,
         seq: u64,
         is_ready: bool,
         is_get: bool,
     ) -> Option<Admission> {
-        let message = queue.states.store.get(at)?.message(seq)?;
+        let message = core.states.store.get(at)?.message(seq)?;
         let Some(key) = self.settings.key.value(&message) else { return is_ready.then(Admission::default) };
         let id = self.hasher.hash_one(key);
-        if !is_ready && queue.states.is_unacked(seq) {
+        if !is_ready && core.states.is_unacked(seq) {
             // The previous leader has delivered it. No consumer gets more of the group until it is settled.
             if self.group_of(seq).is_none() {
                 self.add_unacked(id, seq, BASIC_GET_CONSUMER);
@@ -164,17 +165,16 @@ impl Groups {
             is_ready && (group.waiting == 0 || self.waiting.first(id).is_none_or(|head| seq <= head));
         // Messages that have failed twice are always tried alone. Otherwise each of several bad messages in a row would
         // cost the good ones behind them another failure, and so would each change of the leader.
-        let failures_min = queue.options.settings.delivery_limit.unwrap_or(u64::MAX).clamp(1, 2);
+        let failures_min = core.options.settings.delivery_limit.unwrap_or(u64::MAX).clamp(1, 2);
         let is_trial =
-            group.trial != Trial::None || u64::from(queue.states.store.requeues(seq)) >= failures_min;
+            group.trial != Trial::None || u64::from(core.states.store.requeues(seq)) >= failures_min;
         if is_next
             && !matches!(group.trial, Trial::Running(_))
             && group.unacked < self.settings.unacked_max
-            && (!group.is_draining || queue.states.was_returned(seq))
+            && (!group.is_draining || core.states.was_returned(seq))
         {
             let consumer = (group.unacked > 0).then_some(group.consumer);
-            if consumer.is_none_or(|consumer| !is_get && queue.consumers.can_receive(consumer) == Some(true))
-            {
+            if consumer.is_none_or(|consumer| !is_get && core.consumers.can_receive(consumer) == Some(true)) {
                 return Some(Admission { group: Some(id), consumer, is_trial });
             }
             self.deferred.entry(group.consumer).or_default().insert(seq);
@@ -260,11 +260,11 @@ impl Groups {
     }
 
     /// Makes messages candidates whose consumer has capacity again.
-    pub(super) fn resume_consumers(&mut self, queue: &mut Queue) {
+    pub(super) fn resume_consumers(&mut self, core: &mut Core) {
         self.deferred.retain(|consumer, seqs| {
-            let can_receive = queue.consumers.can_receive(*consumer);
+            let can_receive = core.consumers.can_receive(*consumer);
             if can_receive == Some(true) {
-                seqs.iter().for_each(|seq| queue.states.watch.examine(*seq));
+                seqs.iter().for_each(|seq| core.states.watch.examine(*seq));
             }
             can_receive == Some(false)
         });

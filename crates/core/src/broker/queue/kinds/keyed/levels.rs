@@ -9,9 +9,10 @@ use std::ops::Range;
 use super::tenants::TenantId;
 use super::{Choice, KeyedDelivery, NoChoice};
 use crate::broker::maps::Set;
+use crate::broker::queue::Effect;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::ranks::LEVELS;
 use crate::broker::queue::store::{Lanes, base_of};
-use crate::broker::queue::{Effect, Queue};
 
 #[derive(Debug, Default)]
 pub(super) struct LevelTurn {
@@ -39,24 +40,24 @@ pub(super) fn levels(lanes: &Lanes) -> Range<usize> {
 impl KeyedDelivery {
     pub(super) fn choose_in_levels(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         is_get: bool,
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
         let tenants = self.tenants.as_ref().ok_or(NoChoice::Empty)?;
         let phase = match self.level_turn.phase {
-            Phase::NotBegun => Phase::InOrder(tenants.tenants_in_levels(&queue.states).max(1)),
-            Phase::InOrder(0) => Phase::Newcomers(tenants.newcomers(&queue.states)),
+            Phase::NotBegun => Phase::InOrder(tenants.tenants_in_levels(&core.states).max(1)),
+            Phase::InOrder(0) => Phase::Newcomers(tenants.newcomers(&core.states)),
             phase => phase,
         };
         let (result, next) = match phase {
             Phase::InOrder(left @ 1..) => {
-                (self.first_in_levels(queue, is_get, effects), Phase::InOrder(left - 1))
+                (self.first_in_levels(core, is_get, effects), Phase::InOrder(left - 1))
             }
             Phase::Newcomers(left @ 1..) => {
-                (self.first_in_levels(queue, is_get, effects), Phase::Newcomers(left - 1))
+                (self.first_in_levels(core, is_get, effects), Phase::Newcomers(left - 1))
             }
-            _ => (self.catch_up(queue, is_get, effects).ok_or(NoChoice::TurnIsOver), Phase::CatchUp),
+            _ => (self.catch_up(core, is_get, effects).ok_or(NoChoice::TurnIsOver), Phase::CatchUp),
         };
         match result {
             Ok(_) => self.level_turn.phase = next,
@@ -70,20 +71,19 @@ impl KeyedDelivery {
     /// because they have later messages of the tenants behind it.
     fn first_in_levels(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         is_get: bool,
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
-        let mut results =
-            levels(queue.states.lanes()).map(|lane| self.choose_in(queue, lane, is_get, effects));
+        let mut results = levels(core.states.lanes()).map(|lane| self.choose_in(core, lane, is_get, effects));
         results.find(|result| !matches!(result, Err(NoChoice::Empty))).unwrap_or(Err(NoChoice::Empty))
     }
 
-    fn catch_up(&mut self, queue: &mut Queue, is_get: bool, effects: &mut Vec<Effect>) -> Option<Choice> {
-        levels(queue.states.lanes()).find_map(|lane| {
-            let choice = self.choose_in(queue, lane, is_get, effects).ok()?;
+    fn catch_up(&mut self, core: &mut Core, is_get: bool, effects: &mut Vec<Effect>) -> Option<Choice> {
+        levels(core.states.lanes()).find_map(|lane| {
+            let choice = self.choose_in(core, lane, is_get, effects).ok()?;
             let is_due = !self.level_turn.served.contains(&choice.tenant?);
-            (is_due && self.tenants.as_ref()?.has_none_in_earlier_levels(&queue.states, choice.seq))
+            (is_due && self.tenants.as_ref()?.has_none_in_earlier_levels(&core.states, choice.seq))
                 .then_some(choice)
         })
     }

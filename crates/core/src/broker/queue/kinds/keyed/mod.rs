@@ -19,9 +19,13 @@ use std::ops::Range;
 
 use crate::broker::arguments::{KeySettings, Rate};
 use crate::broker::maps::Map;
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::in_order;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{SegmentPosition, to_u32};
-use crate::broker::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, Options, Queue};
+use crate::broker::queue::{
+    BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, Options, read_ahead,
+};
 use groups::Admission;
 use levels::{LevelTurn, levels};
 use tenants::{TenantId, Verdict};
@@ -73,8 +77,8 @@ impl Turn {
     /// They do, unless memory is too short to keep the loaded message until the tenant's next turn. Otherwise one job would
     /// load the chunks of all tenants, and the next spill would drop them again. A tenant whose messages are in memory
     /// would also take every turn.
-    fn can_be_skipped(self, queue: &Queue) -> bool {
-        !matches!(self, Self::Lane(lane) if queue.is_loading_beyond_allowance(lane))
+    fn can_be_skipped(self, core: &Core) -> bool {
+        !matches!(self, Self::Lane(lane) if read_ahead::is_loading_beyond_allowance(core, lane))
     }
 }
 
@@ -99,18 +103,18 @@ enum NoChoice {
 }
 
 impl KeyedDelivery {
-    pub(in crate::broker::queue) fn serve(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
+    pub(in crate::broker::queue) fn serve(&mut self, core: &mut Core, effects: &mut Vec<Effect>) {
         (self.examined, self.has_more) = (0, false);
         if let Some(tenants) = &mut self.tenants {
-            tenants.limits.begin_round(&mut queue.states, queue.consumers.progress().now_ms);
+            tenants.limits.begin_round(&mut core.states, core.consumers.progress().now_ms);
         }
         if let Some(groups) = &mut self.groups {
-            groups.update(&mut queue.states);
-            groups.resume_consumers(queue);
+            groups.update(&mut core.states);
+            groups.resume_consumers(core);
         }
-        if self.recovered.is_empty() || self.block_recovered_groups(queue, effects) {
-            self.deliver(queue, effects);
-            self.answer_gets(queue, effects);
+        if self.recovered.is_empty() || self.block_recovered_groups(core, effects) {
+            self.deliver(core, effects);
+            self.answer_gets(core, effects);
         }
     }
 
@@ -118,66 +122,66 @@ impl KeyedDelivery {
     /// Returns false while a chunk is being loaded. If it is damaged, the group stays unknown, so no message is safe to
     /// deliver until the consumer settles this one.
     #[cold]
-    fn block_recovered_groups(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) -> bool {
+    fn block_recovered_groups(&mut self, core: &mut Core, effects: &mut Vec<Effect>) -> bool {
         while let Some(seq) = self.recovered.first().copied() {
-            if let Some(groups) = self.groups.as_mut().filter(|_| queue.states.is_unacked(seq))
-                && let Some(at) = queue.states.store.position(seq)
+            if let Some(groups) = self.groups.as_mut().filter(|_| core.states.is_unacked(seq))
+                && let Some(at) = core.states.store.position(seq)
             {
-                if !queue.states.ensure_in_memory(at, seq, effects) {
+                if !core.states.ensure_in_memory(at, seq, effects) {
                     return false;
                 }
-                groups.admit(queue, at, seq, false, false);
+                groups.admit(core, at, seq, false, false);
             }
             self.recovered.pop_first();
         }
         true
     }
 
-    fn deliver(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
-        if queue.states.ready() == 0 || !queue.consumers.any_ready(&queue.options) {
+    fn deliver(&mut self, core: &mut Core, effects: &mut Vec<Effect>) {
+        if core.states.ready() == 0 || !core.consumers.any_ready(&core.options) {
             return;
         }
-        self.start_round(queue);
+        self.start_round(core);
         let mut deliveries = Deliveries::default();
-        while queue.consumers.next_ready().is_some()
-            && let Ok(choice) = self.choose(queue, false, effects)
+        while core.consumers.next_ready().is_some()
+            && let Ok(choice) = self.choose(core, false, effects)
         {
-            if let Some((consumer, no_ack)) = deliveries.add(queue, &choice, effects) {
-                self.delivered(queue, &choice, (!no_ack).then_some(consumer));
+            if let Some((consumer, no_ack)) = deliveries.add(core, &choice, effects) {
+                self.delivered(core, &choice, (!no_ack).then_some(consumer));
             }
         }
         deliveries.finish(effects);
     }
 
-    fn answer_gets(&mut self, queue: &mut Queue, effects: &mut Vec<Effect>) {
-        while let Some(no_ack) = queue.consumers.next_get() {
-            self.start_round(queue);
-            if queue.consumers.throttle.room(no_ack) == 0 {
+    fn answer_gets(&mut self, core: &mut Core, effects: &mut Vec<Effect>) {
+        while let Some(no_ack) = core.consumers.next_get() {
+            self.start_round(core);
+            if core.consumers.throttle.room(no_ack) == 0 {
                 self.round.clear();
             }
-            match self.choose(queue, true, effects) {
+            match self.choose(core, true, effects) {
                 Ok(choice) => {
-                    queue.answer_get(choice.at, choice.seq, no_ack, effects);
-                    self.delivered(queue, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
+                    in_order::answer_get(core, choice.at, choice.seq, no_ack, effects);
+                    self.delivered(core, &choice, (!no_ack).then_some(BASIC_GET_CONSUMER));
                 }
                 Err(NoChoice::NotYet) => return,
-                Err(_) => queue.answer_empty(effects),
+                Err(_) => in_order::answer_empty(core, effects),
             }
-            queue.consumers.pop_get();
+            core.consumers.pop_get();
         }
     }
 
-    fn start_round(&mut self, queue: &Queue) {
+    fn start_round(&mut self, core: &Core) {
         self.round.clear();
-        if queue.options.paused {
+        if core.options.paused {
             return;
         }
         // The first lane has the messages of a predecessor, which are older than all others.
         self.round.push_back(Turn::Lane(0));
-        if queue.options.awaits_older_messages() {
+        if core.options.awaits_older_messages() {
             return;
         }
-        let lanes = queue.states.lanes();
+        let lanes = core.states.lanes();
         let used = |lanes_in_turn: Range<usize>| {
             lanes_in_turn.filter(|lane| lanes.get(*lane).alive() > 0).map(Turn::Lane)
         };
@@ -205,7 +209,7 @@ impl KeyedDelivery {
     /// Returns the next message, and removes lanes that have none from the round.
     fn choose(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         is_get: bool,
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
@@ -213,14 +217,14 @@ impl KeyedDelivery {
         while let Some(turn) = self.round.pop_front() {
             let (result, takes_turns) = match turn {
                 Turn::Lane(lane) => {
-                    let takes_turns = self.takes_turns(queue.states.lanes().get(lane).base());
-                    (self.choose_in(queue, lane, is_get, effects), takes_turns)
+                    let takes_turns = self.takes_turns(core.states.lanes().get(lane).base());
+                    (self.choose_in(core, lane, is_get, effects), takes_turns)
                 }
-                Turn::Levels => (self.choose_in_levels(queue, is_get, effects), true),
+                Turn::Levels => (self.choose_in_levels(core, is_get, effects), true),
             };
             match result {
                 // If the other lanes had their turns meanwhile, each would raise its mark for a delivery that may never come.
-                Ok(choice) if queue.states.deliverable_below(choice.seq).is_none() => {
+                Ok(choice) if core.states.deliverable_below(choice.seq).is_none() => {
                     return Err(NoChoice::NotYet);
                 }
                 Ok(choice) => {
@@ -231,7 +235,7 @@ impl KeyedDelivery {
                     }
                     return Ok(choice);
                 }
-                Err(NoChoice::NotYet) if takes_turns && turn.can_be_skipped(queue) => {
+                Err(NoChoice::NotYet) if takes_turns && turn.can_be_skipped(core) => {
                     reason = NoChoice::NotYet;
                 }
                 Err(NoChoice::NotYet) => return Err(NoChoice::NotYet),
@@ -244,36 +248,35 @@ impl KeyedDelivery {
 
     fn choose_in(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         lane: usize,
         is_get: bool,
         effects: &mut Vec<Effect>,
     ) -> Result<Choice, NoChoice> {
-        let base = queue.states.lanes().get(lane).base();
+        let base = core.states.lanes().get(lane).base();
         if self.tenants.as_mut().is_some_and(|tenants| !tenants.allow_lane(base)) {
             return Err(NoChoice::Limited);
         }
         while self.examined < MESSAGES_PER_STEP {
-            let cursor = queue.states.marks_of(lane).cursor;
-            let (at, seq, is_ready) = match queue.states.watch.first_candidate(base..cursor) {
-                Some(seq) => (queue.states.store.position(seq), seq, queue.states.requeued().contains(seq)),
+            let cursor = core.states.marks_of(lane).cursor;
+            let (at, seq, is_ready) = match core.states.watch.first_candidate(base..cursor) {
+                Some(seq) => (core.states.store.position(seq), seq, core.states.requeued().contains(seq)),
                 None => {
-                    let (at, seq) = queue.states.first_undelivered(lane).ok_or(NoChoice::Empty)?;
-                    if is_stalled(&queue.states, &queue.options) {
-                        self.check_stall(queue, lane)?;
+                    let (at, seq) = core.states.first_undelivered(lane).ok_or(NoChoice::Empty)?;
+                    if is_stalled(&core.states, &core.options) {
+                        self.check_stall(core, lane)?;
                     }
-                    queue.states.read_ahead_in_lane(at, effects);
-                    (Some(at), seq, !queue.states.withheld().contains(&seq))
+                    core.states.read_ahead_in_lane(at, effects);
+                    (Some(at), seq, !core.states.withheld().contains(&seq))
                 }
             };
             self.examined += 1;
             let mut is_held = false;
-            if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !queue.states.has_left(seq))
-            {
-                if !queue.states.ensure_in_memory(at, seq, effects) {
+            if let Some(at) = at.filter(|_| is_ready || self.groups.is_some() && !core.states.has_left(seq)) {
+                if !core.states.ensure_in_memory(at, seq, effects) {
                     return Err(NoChoice::NotYet);
                 }
-                let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&queue.states, seq));
+                let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&core.states, seq));
                 if let Some((tenants, tenant)) = self.tenants.as_mut().zip(tenant).filter(|_| is_ready) {
                     match tenants.limits.admit(tenant, seq) {
                         Verdict::Allowed => {}
@@ -284,7 +287,7 @@ impl KeyedDelivery {
                 }
                 let admission = match &mut self.groups {
                     _ if is_held => None,
-                    Some(groups) => groups.admit(queue, at, seq, is_ready, is_get),
+                    Some(groups) => groups.admit(core, at, seq, is_ready, is_get),
                     None => Some(Admission::default()),
                 };
                 if let Some(admission) = admission {
@@ -292,12 +295,12 @@ impl KeyedDelivery {
                 }
             }
             if let Some(tenants) = self.tenants.as_mut().filter(|_| !is_held) {
-                tenants.limits.unpark(&mut queue.states, seq);
+                tenants.limits.unpark(&mut core.states, seq);
             }
             if seq < cursor {
-                queue.states.watch.remove_candidate(seq);
+                core.states.watch.remove_candidate(seq);
             } else {
-                queue.states.pass(lane, seq, is_ready);
+                core.states.pass(lane, seq, is_ready);
             }
         }
         self.has_more = true;
@@ -316,15 +319,15 @@ impl KeyedDelivery {
     /// that was not examined yet. So this level must not count as empty then. It continues unless the parked messages up to
     /// it stall the queue by themselves, because those of later lanes may wait for it.
     #[cold]
-    fn check_stall(&mut self, queue: &Queue, lane: usize) -> Result<(), NoChoice> {
-        let (states, lanes) = (&queue.states, queue.states.lanes());
+    fn check_stall(&mut self, core: &Core, lane: usize) -> Result<(), NoChoice> {
+        let (states, lanes) = (&core.states, core.states.lanes());
         let has_candidate =
             |lane| states.watch.first_candidate(lanes.get(lane).base()..lanes.get(lane).next_seq()).is_some();
         if self.takes_turns(lanes.get(lane).base()) && (lane + 1..levels(lanes).end).any(has_candidate) {
             let parked = states.requeued().count_in(0..lanes.get(lane).next_seq());
             return if parked < PARKED_MAX { Ok(()) } else { Err(NoChoice::Limited) };
         }
-        if self.stalls_at(queue, lanes.get(lane).base()) { Err(NoChoice::Empty) } else { Ok(()) }
+        if self.stalls_at(core, lanes.get(lane).base()) { Err(NoChoice::Empty) } else { Ok(()) }
     }
 
     /// Whether a stalled queue examines no new message of the lane with this base.
@@ -332,11 +335,11 @@ impl KeyedDelivery {
     /// A lane that comes first then ends the round, because its other messages may precede any later one of their
     /// groups. The ready messages of later lanes wait for it, so they do not count. A new leader may have many.
     #[cold]
-    fn stalls_at(&mut self, queue: &Queue, base: u64) -> bool {
+    fn stalls_at(&mut self, core: &Core, base: u64) -> bool {
         if self.takes_turns(base) {
             return true;
         }
-        let (requeued, lanes) = (queue.states.requeued(), queue.states.lanes());
+        let (requeued, lanes) = (core.states.requeued(), core.states.lanes());
         let later = self.round.iter().flat_map(|turn| match turn {
             Turn::Lane(lane) => *lane..lane + 1,
             Turn::Levels => levels(lanes),
@@ -351,10 +354,10 @@ impl KeyedDelivery {
     }
 
     /// `holder` is `None` if the message needs no acknowledgement.
-    fn delivered(&mut self, queue: &mut Queue, choice: &Choice, holder: Option<ConsumerId>) {
-        queue.states.watch.remove_candidate(choice.seq);
+    fn delivered(&mut self, core: &mut Core, choice: &Choice, holder: Option<ConsumerId>) {
+        core.states.watch.remove_candidate(choice.seq);
         if let Some(tenants) = &mut self.tenants {
-            let (lanes, lane) = (queue.states.lanes(), choice.at.lane);
+            let (lanes, lane) = (core.states.lanes(), choice.at.lane);
             if levels(lanes).contains(&lane) {
                 self.level_turn.served.extend(choice.tenant);
             } else {
@@ -363,11 +366,11 @@ impl KeyedDelivery {
                     .served
                     .extend((!levels(lanes).is_empty()).then(|| tenants.turn_holder(self.last_base)));
             }
-            tenants.limits.unpark(&mut queue.states, choice.seq);
+            tenants.limits.unpark(&mut core.states, choice.seq);
             tenants.count_delivery(choice.seq, choice.tenant, holder.is_some());
         }
         if let Some(groups) = &mut self.groups {
-            groups.delivered(&mut queue.states, choice.seq, choice.admission, holder);
+            groups.delivered(&mut core.states, choice.seq, choice.admission, holder);
         }
     }
 
@@ -396,43 +399,42 @@ impl Deliveries {
     /// Assigns a message to a consumer. Returns the consumer and its `no_ack` flag.
     fn add(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         choice: &Choice,
         effects: &mut Vec<Effect>,
     ) -> Option<(ConsumerId, bool)> {
         let Choice { at, seq, admission, .. } = *choice;
-        let segment = queue.states.store.get(at)?;
+        let segment = core.states.store.get(at)?;
         let record = segment.record(seq)?;
-        let (consumer, no_ack) = queue.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
+        let (consumer, no_ack) = core.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
         // A channel receives its messages in order, also if it has several consumers (AMQP 0-9-1, section 4.7).
-        if queue.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
+        if core.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
             self.finish(effects);
         }
         let (data, entries) = self.0.entry(consumer).or_insert_with(|| {
-            let new = queue.states.ready().saturating_sub(queue.states.requeued().len() as u64);
-            let count = queue.consumers.share_of(consumer, new).min(RESERVED_BYTES_MAX / record.len());
+            let new = core.states.ready().saturating_sub(core.states.requeued().len() as u64);
+            let count = core.consumers.share_of(consumer, new).min(RESERVED_BYTES_MAX / record.len());
             (Vec::with_capacity(count * record.len()), Vec::with_capacity(count))
         });
         let shared =
             (to_u32(record.len()) >= SHARED_RECORD_BYTES).then(|| segment.share_record(seq)).flatten();
         let offset = to_u32(data.len());
-        let requeues = if queue.options.shows_requeues() { segment.entry_requeues(seq) } else { 0 };
+        let requeues = if core.options.shows_requeues() { segment.entry_requeues(seq) } else { 0 };
         if shared.is_none() {
             data.extend_from_slice(record);
         }
         let (first, end) = (segment.first(), segment.end());
         let entry =
-            DeliveryEntry { seq, offset, redelivered: queue.states.take_one(at, seq, no_ack), requeues };
-        let counts = &mut queue.counters.messages;
+            DeliveryEntry { seq, offset, redelivered: core.states.take_one(at, seq, no_ack), requeues };
+        let counts = &mut core.counters.messages;
         *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += 1;
         counts.redeliver += u64::from(entry.redelivered);
         // The first level stays in memory. The first messages of other tenants would wait behind a requeued one that must be
         // read from disk, while the lanes of large tenants continue.
         if seq + 1 == end
-            && (queue.states.store.layout().tenants.is_none()
-                || at.lane != levels(queue.states.lanes()).start)
+            && (core.states.store.layout().tenants.is_none() || at.lane != levels(core.states.lanes()).start)
         {
-            queue.states.unload_behind_cursor(&queue.options, first);
+            core.states.unload_behind_cursor(&core.options, first);
         }
         match shared {
             Some(data) => {

@@ -10,7 +10,7 @@
 //! - `names`: named consumers and their stored offsets
 //! - `retention`: deletes old messages, and chooses those that leave memory
 
-mod commands;
+pub(in crate::broker::queue) mod commands;
 mod names;
 mod reader;
 mod retention;
@@ -21,9 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::arguments::StreamStart;
 use crate::broker::batch::Batch;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, SegmentPosition};
-use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, LastReader, Queue, SeqRange, Settlement};
+use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, LastReader, SeqRange, Settlement};
 use names::Names;
 pub use names::OffsetInfo;
 use reader::Reader;
@@ -62,12 +63,12 @@ pub struct StreamStats {
 }
 
 impl Stream {
-    pub(super) fn configure(&mut self, queue: &mut Queue) {
+    pub(super) fn configure(&mut self, core: &mut Core) {
         // A consumer may have started after messages that a crash has lost. Their offsets must not be used again.
-        let stored = queue.states.store.tables().offsets().values().map(|stored| stored.offset);
-        let next = stored.fold(queue.options.features().stream.map_or(0, |it| it.initial_offset), u64::max);
-        if next > queue.states.lanes().get(0).next_seq() {
-            queue.states.store.record(&Change::SkipTo(next));
+        let stored = core.states.store.tables().offsets().values().map(|stored| stored.offset);
+        let next = stored.fold(core.options.features().stream.map_or(0, |it| it.initial_offset), u64::max);
+        if next > core.states.lanes().get(0).next_seq() {
+            core.states.store.record(&Change::SkipTo(next));
         }
         self.retention.check_now();
     }
@@ -97,23 +98,23 @@ impl Stream {
     /// Takes over deliveries of the previous leader.
     pub(in crate::broker::queue) fn recover_deliveries(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         id: ConsumerId,
         ranges: &[SeqRange],
     ) {
         let count = self.readers.get_mut(&id).map_or(0, |reader| reader.recover(ranges));
-        queue.consumers.recover_unacked(id, count);
+        core.consumers.recover_unacked(id, count);
     }
 
     pub(in crate::broker::queue) fn add_consumer(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         mut spec: ConsumerSpec,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
         let Some(arguments) = spec.stream.take() else { return };
-        let (id, offset, name) = (spec.id, offset_of(&queue.states, arguments.start), arguments.name.clone());
+        let (id, offset, name) = (spec.id, offset_of(&core.states, arguments.start), arguments.name.clone());
         if !matches!(arguments.start, StreamStart::TimeMs(_)) {
             effects.push(Effect::StreamPosition(id, offset));
         }
@@ -122,23 +123,23 @@ impl Stream {
             // has lost its active role with a link: the leader that took its deliveries back may not have committed that, and
             // these messages would then be repeated without the flag.
             let received_below = if spec.delivered > 0 { offset } else { 0 };
-            reader.resume(*arguments, received_below.max(names::delivered_below(&queue.states, name)));
+            reader.resume(*arguments, received_below.max(names::delivered_below(&core.states, name)));
         } else {
             self.readers.insert(id, Reader::new(id, *arguments, offset));
         }
         if let Some(name) = &name {
             self.names.join(name, &spec);
         }
-        queue.consumers.add(spec);
+        core.consumers.add(spec);
         if let Some(name) = &name {
-            self.elect(queue, name, now_ms);
+            self.elect(core, name, now_ms);
         }
         self.wake(id);
     }
 
     pub(in crate::broker::queue) fn settle(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         id: ConsumerId,
         ranges: &[SeqRange],
         settlement: Settlement,
@@ -147,11 +148,11 @@ impl Stream {
         let requeues = !settlement.is_final();
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let count = reader.settle(ranges, requeues);
-        reader.log_passed(queue);
-        queue.consumers.release(id, count);
-        queue.counters.messages.ack += if requeues { 0 } else { count };
+        reader.log_passed(core);
+        core.consumers.release(id, count);
+        core.counters.messages.ack += if requeues { 0 } else { count };
         if let Some(name) = reader.name().filter(|_| reader.is_paused()).map(str::to_owned) {
-            self.elect(queue, &name, now_ms);
+            self.elect(core, &name, now_ms);
         }
         self.names.store_soon(now_ms);
         self.wake(id);
@@ -197,18 +198,18 @@ impl Stream {
     /// Delivers messages, and does everything else that is due.
     pub(in crate::broker::queue) fn work(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         may_deliver: bool,
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        let (end, mut examined) = (self.visible_end(&queue.states), 0);
+        let (end, mut examined) = (self.visible_end(&core.states), 0);
         while examined < MESSAGES_PER_STEP
             && may_deliver
             && let Some(id) = self.turns.pop_front()
         {
             let Some(reader) = self.readers.get_mut(&id) else { continue };
-            let turn = reader.take_turn(queue, end, effects);
+            let turn = reader.take_turn(core, end, effects);
             self.missed += turn.missed;
             examined += turn.examined;
             self.waiting.extend(turn.begins_waiting.then_some(id));
@@ -217,8 +218,8 @@ impl Stream {
                 self.wake(id);
             }
         }
-        self.store_due_offsets(queue, now_ms);
-        if self.retention.enforce(queue, end, now_ms) {
+        self.store_due_offsets(core, now_ms);
+        if self.retention.enforce(core, end, now_ms) {
             // A consumer may wait for a chunk that no longer exists.
             self.wake_waiting();
         }

@@ -17,9 +17,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Reader, Stream, measure_lags, offset_of, retained_offsets};
 use crate::broker::arguments::{Partition, StreamStart};
+use crate::broker::queue::core::Core;
+use crate::broker::queue::kinds::holders;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, StoredOffset, Tables};
-use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, Queue, SeqRange};
+use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, SeqRange};
 
 /// Changed offsets are stored after this time.
 const STORE_DELAY_MS: u64 = 200;
@@ -148,17 +150,17 @@ impl Stream {
         changes.collect()
     }
 
-    pub(in crate::broker::queue) fn cancel(&mut self, queue: &mut Queue, id: ConsumerId, now_ms: u64) {
-        queue.consumers.remove(id);
+    pub(in crate::broker::queue) fn cancel(&mut self, core: &mut Core, id: ConsumerId, now_ms: u64) {
+        core.consumers.remove(id);
         let name = self.readers.get(&id).and_then(|reader| reader.name()).unwrap_or_default().to_owned();
         let Some(state) = self.names.in_use.get_mut(&name) else { return self.remove_reader(id) };
         state.members.retain(|member| member.id != id);
         if state.active == Some(id) {
-            self.store_offset(queue, &name, id, now_ms);
+            self.store_offset(core, &name, id, now_ms);
         } else {
             self.remove_reader(id);
         }
-        self.elect(queue, &name, now_ms);
+        self.elect(core, &name, now_ms);
     }
 
     pub(in crate::broker::queue) fn first_member(&self, name: &str) -> Option<ConsumerId> {
@@ -172,41 +174,43 @@ impl Stream {
         })
     }
 
-    pub(in crate::broker::queue) fn elect_all(&mut self, queue: &mut Queue, now_ms: u64) {
+    pub(in crate::broker::queue) fn elect_all(&mut self, core: &mut Core, now_ms: u64) {
         for name in self.names.in_use.keys().cloned().collect::<Vec<_>>() {
-            self.elect(queue, &name, now_ms);
+            self.elect(core, &name, now_ms);
         }
     }
 
     /// Activates the first consumer of a name, or the one that the partition belongs to. The previous one first settles
     /// its deliveries, if it is still there.
-    pub(super) fn elect(&mut self, queue: &mut Queue, name: &str, now_ms: u64) {
-        let Some(state) = self.names.in_use.get(name).filter(|_| !queue.are_deliveries_recovering) else {
+    pub(super) fn elect(&mut self, core: &mut Core, name: &str, now_ms: u64) {
+        let Some(state) = self.names.in_use.get(name).filter(|_| !core.are_deliveries_recovering) else {
             return;
         };
-        let may_start = |member: &&Member| member.was_active || !queue.consumers.are_recovering();
+        let may_start = |member: &&Member| member.was_active || !core.consumers.are_recovering();
         let mut candidates = state.members.iter().filter(may_start);
         let claim =
-            |it: &Member| Some((it.id, it.priority, queue.consumers.spec(it.id)?.partition.as_deref()?));
+            |it: &Member| Some((it.id, it.priority, core.consumers.spec(it.id)?.partition.as_deref()?));
         let of_partition = Partition::choose(candidates.clone().filter_map(claim));
         let (old, new) = (state.active, of_partition.or_else(|| candidates.next().map(|member| member.id)));
         if let Some(id) = old.filter(|_| old != new) {
-            let is_cancelled = queue.consumers.can_receive(id).is_none();
+            let is_cancelled = core.consumers.can_receive(id).is_none();
             let Some(reader) = self.readers.get_mut(&id) else { return };
             reader.set_paused(true);
             // A worker that leaves still settles its messages, and the next one of a partition must not repeat them.
-            let may_repeat =
-                is_cancelled && new.is_some() && of_partition.is_none() && queue.promised_by(id) == 0;
+            let may_repeat = is_cancelled
+                && new.is_some()
+                && of_partition.is_none()
+                && holders::promised_by(core, id) == 0;
             if reader.has_unacked() && !may_repeat {
                 return;
             }
             let delivered_below = reader.cursor();
-            queue.states.store.record(&Change::Reader {
+            core.states.store.record(&Change::Reader {
                 name: name.to_owned(),
                 consumer: None,
                 delivered_below,
             });
-            self.store_offset(queue, name, id, now_ms);
+            self.store_offset(core, name, id, now_ms);
             if is_cancelled {
                 self.remove_reader(id);
             }
@@ -214,17 +218,17 @@ impl Stream {
         if let Some((id, reader)) = new.and_then(|id| Some((id, self.readers.get_mut(&id)?))) {
             reader.set_paused(false);
             if old != new {
-                let delivered_below = delivered_below(&queue.states, name);
-                if let Some(stored) = queue.states.store.tables().stored_offset(name) {
+                let delivered_below = delivered_below(&core.states, name);
+                if let Some(stored) = core.states.store.tables().stored_offset(name) {
                     reader.move_to(stored.offset, delivered_below);
                 }
-                queue.states.store.record(&Change::Reader {
+                core.states.store.record(&Change::Reader {
                     name: name.to_owned(),
                     consumer: new,
                     delivered_below,
                 });
             }
-            self.store_offset(queue, name, id, now_ms);
+            self.store_offset(core, name, id, now_ms);
             self.wake(id);
         }
         match self.names.in_use.get_mut(name) {
@@ -238,28 +242,27 @@ impl Stream {
         Some(self.readers.get(&self.names.in_use.get(name)?.active?)?.offset_after(&[]))
     }
 
-    fn store_offset(&self, queue: &mut Queue, name: &str, id: ConsumerId, now_ms: u64) {
+    fn store_offset(&self, core: &mut Core, name: &str, id: ConsumerId, now_ms: u64) {
         let Some(offset) = self.readers.get(&id).map(|reader| reader.offset_after(&[])) else { return };
         let is_current =
             |stored: StoredOffset| stored.offset >= offset && now_ms < stored.used_ms + CLEANUP_INTERVAL_MS;
-        if !queue.states.store.tables().stored_offset(name).is_some_and(is_current) {
-            queue
-                .states
+        if !core.states.store.tables().stored_offset(name).is_some_and(is_current) {
+            core.states
                 .store
                 .record(&Change::AdvanceOffset(name.to_owned(), StoredOffset { offset, used_ms: now_ms }));
         }
     }
 
-    pub(super) fn store_due_offsets(&mut self, queue: &mut Queue, now_ms: u64) {
+    pub(super) fn store_due_offsets(&mut self, core: &mut Core, now_ms: u64) {
         if now_ms < self.names.store_at_ms {
             return;
         }
         for (name, state) in &self.names.in_use {
-            state.active.into_iter().for_each(|id| self.store_offset(queue, name, id, now_ms));
+            state.active.into_iter().for_each(|id| self.store_offset(core, name, id, now_ms));
         }
         // The first cleanup waits for one interval, so that consumers can return after a long stop of the broker.
         if (1..=now_ms).contains(&self.names.cleanup_at_ms) {
-            let unused = queue
+            let unused = core
                 .states
                 .store
                 .tables()
@@ -267,7 +270,7 @@ impl Stream {
                 .iter()
                 .filter(|(_, stored)| stored.used_ms + UNUSED_MS_MAX < now_ms);
             for name in unused.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-                queue.states.store.record(&Change::SetOffset(name, None));
+                core.states.store.record(&Change::SetOffset(name, None));
             }
         }
         if self.names.cleanup_at_ms <= now_ms {
@@ -294,7 +297,7 @@ impl Stream {
     /// Stores an offset for an operator, or deletes it.
     pub(in crate::broker::queue) fn set_offset(
         &self,
-        queue: &mut Queue,
+        core: &mut Core,
         name: String,
         start: Option<StreamStart>,
         now_ms: u64,
@@ -302,17 +305,17 @@ impl Stream {
         if self.names.in_use.contains_key(&name) {
             return OperationResult::Conflict(format!("a consumer uses the name '{name}': stop it first"));
         }
-        if start.is_none() && queue.states.store.tables().stored_offset(&name).is_none() {
+        if start.is_none() && core.states.store.tables().stored_offset(&name).is_none() {
             return OperationResult::NotFound;
         }
-        if !accepts_name(queue.states.store.tables(), &name) {
+        if !accepts_name(core.states.store.tables(), &name) {
             return OperationResult::Conflict(format!(
                 "the stream has {NAMES_MAX} offsets: delete unused ones"
             ));
         }
         let stored =
-            start.map(|start| StoredOffset { offset: offset_of(&queue.states, start), used_ms: now_ms });
-        queue.states.store.record(&Change::SetOffset(name, stored));
+            start.map(|start| StoredOffset { offset: offset_of(&core.states, start), used_ms: now_ms });
+        core.states.store.record(&Change::SetOffset(name, stored));
         OperationResult::Done(1)
     }
 }

@@ -5,8 +5,9 @@ use std::ops::Range;
 use super::retained_offsets;
 use crate::broker::arguments::{StreamConsumer, StreamStart};
 use crate::broker::queue::consumers::{MessageSource, take_plain_run};
+use crate::broker::queue::core::Core;
 use crate::broker::queue::store::{Change, Segment, SegmentPosition, StoredReader};
-use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, Queue, SeqRange};
+use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, SeqRange};
 use crate::broker::seq_set::SeqSet;
 
 #[derive(Debug)]
@@ -76,10 +77,10 @@ impl Reader {
     ///
     /// Each command that delivers must call this. If a filter had skipped message 4 without a record, the next leader would
     /// count it as unsettled, and refuse the commit of message 5 as out of order.
-    pub(super) fn log_passed(&mut self, queue: &mut Queue) {
+    pub(super) fn log_passed(&mut self, core: &mut Core) {
         let passed = std::mem::take(&mut self.passed);
-        if let Some(name) = self.name().filter(|_| queue.options.replicated && !passed.is_empty()) {
-            queue.states.store.record(&Change::Passed(name.to_owned(), passed.ranges()));
+        if let Some(name) = self.name().filter(|_| core.options.replicated && !passed.is_empty()) {
+            core.states.store.record(&Change::Passed(name.to_owned(), passed.ranges()));
         }
     }
 
@@ -157,33 +158,33 @@ impl Reader {
     }
 
     /// Delivers messages of one segment, below the offset `end`.
-    pub(super) fn take_turn(&mut self, queue: &mut Queue, end: u64, effects: &mut Vec<Effect>) -> Turn {
+    pub(super) fn take_turn(&mut self, core: &mut Core, end: u64, effects: &mut Vec<Effect>) -> Turn {
         self.is_in_turns = false;
-        if self.is_paused || queue.consumers.can_receive(self.id) != Some(true) {
+        if self.is_paused || core.consumers.can_receive(self.id) != Some(true) {
             return Turn::default();
         }
-        let missed = self.skip_deleted(retained_offsets(&queue.states).start, effects);
+        let missed = self.skip_deleted(retained_offsets(&core.states).start, effects);
         let requeued = self.requeued.first();
         let range = requeued.clone().unwrap_or(self.cursor..end);
-        let next = queue.states.lanes().get(0).next_alive(range.start).filter(|(_, seq)| *seq < range.end);
+        let next = core.states.lanes().get(0).next_alive(range.start).filter(|(_, seq)| *seq < range.end);
         if next.is_none() && requeued.is_some() {
             // The stream has left these offsets unused.
             self.requeued.remove(range.start, range.end, |unused| self.passed.insert_ranges(&[unused]));
             return Turn { examined: 1, missed, begins_waiting: false };
         }
         let next = next.map(|(index, seq)| (SegmentPosition { lane: 0, index }, seq));
-        let Some((at, _)) = next.filter(|(at, seq)| queue.states.ensure_in_memory(*at, *seq, effects)) else {
+        let Some((at, _)) = next.filter(|(at, seq)| core.states.ensure_in_memory(*at, *seq, effects)) else {
             return Turn {
                 examined: 0,
                 missed,
                 begins_waiting: !std::mem::replace(&mut self.is_waiting, true),
             };
         };
-        let reached = self.deliver(queue, at, range.clone(), requeued.is_some(), effects);
+        let reached = self.deliver(core, at, range.clone(), requeued.is_some(), effects);
         let examined = reached - range.start;
         // Only for fast consumers. The next chunks of many slow ones would displace those that are in use.
-        if queue.states.store.get(at).is_some_and(|segment| examined * 2 >= segment.span().into()) {
-            queue.states.read_ahead(at, effects);
+        if core.states.store.get(at).is_some_and(|segment| examined * 2 >= segment.span().into()) {
+            core.states.read_ahead(at, effects);
         }
         match requeued {
             Some(_) => self.requeued.remove(range.start, reached, drop),
@@ -207,13 +208,13 @@ impl Reader {
     /// Returns the offset at which the reader continues.
     fn deliver(
         &mut self,
-        queue: &mut Queue,
+        core: &mut Core,
         at: SegmentPosition,
         range: Range<u64>,
         redelivered: bool,
         effects: &mut Vec<Effect>,
     ) -> u64 {
-        let Some(segment) = queue.states.store.get(at) else { return range.start };
+        let Some(segment) = core.states.store.get(at) else { return range.start };
         let (next, end) = (range.start, range.end.min(segment.end()));
         let mut source = Matches {
             segment,
@@ -224,7 +225,7 @@ impl Reader {
             redelivered,
         };
         source.seek(next);
-        let mut entries = queue.consumers.serve_only(self.id, &mut source);
+        let mut entries = core.consumers.serve_only(self.id, &mut source);
         let reached = source.next;
         if self.name().is_some() && (entries.len() as u64) < reached - range.start {
             self.passed.insert(range.start, reached);
@@ -234,11 +235,11 @@ impl Reader {
         if let (Some(from), Some((offset, length))) = (entries.first().map(|entry| entry.offset), last) {
             entries.iter_mut().for_each(|entry| entry.offset -= from);
             self.unacked.extend(entries.iter().map(|entry| entry.seq));
-            queue.counters.messages.deliver += entries.len() as u64;
-            queue.counters.messages.redeliver += if redelivered { entries.len() as u64 } else { 0 };
+            core.counters.messages.deliver += entries.len() as u64;
+            core.counters.messages.redeliver += if redelivered { entries.len() as u64 } else { 0 };
             let data = segment.share(from, offset + length);
             effects.push(Effect::DeliverCopies(Delivery { consumer: self.id, data, entries }));
-            self.log_passed(queue);
+            self.log_passed(core);
         }
         reached
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::broker::batch::Batch;
 use crate::broker::exit::Exit;
-use crate::broker::queue::Queue;
+use crate::broker::queue::core::Core;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Segment, SegmentPosition, StoreState};
 
@@ -56,17 +56,17 @@ impl Retention {
 
     /// Deletes segments that exceed a limit. The one with the last message before `end` stays. Returns whether it
     /// has deleted any.
-    pub(super) fn enforce(&mut self, queue: &mut Queue, end: u64, now_ms: u64) -> bool {
-        let Some(settings) = queue.options.features().stream else { return false };
+    pub(super) fn enforce(&mut self, core: &mut Core, end: u64, now_ms: u64) -> bool {
+        let Some(settings) = core.options.features().stream else { return false };
 
         let is_check_due = now_ms >= self.check_at_ms;
         if is_check_due {
             self.check_at_ms = now_ms + CHECK_INTERVAL_MS;
-            self.bytes = queue.states.store.segments().map(|segment| segment.extent().0).sum();
+            self.bytes = core.states.store.segments().map(|segment| segment.extent().0).sum();
         }
         let mut deleted = 0;
         while deleted < SEGMENTS_PER_STEP
-            && let lane = queue.states.lanes().get(0)
+            && let lane = core.states.lanes().get(0)
             && let Some(oldest) = lane.segments().front()
         {
             let (bytes, last_ms) = oldest.extent();
@@ -78,19 +78,19 @@ impl Retention {
             if oldest.alive() == 0 || !is_too_large && !is_too_old || is_newest() {
                 break;
             }
-            queue.states.drop_ready(oldest.first(), oldest.end(), Exit::Retention);
+            core.states.drop_ready(oldest.first(), oldest.end(), Exit::Retention);
             self.bytes = self.bytes.saturating_sub(bytes);
             deleted += 1;
         }
         self.has_excess = deleted == SEGMENTS_PER_STEP;
         let age_max_ms = settings.age_max_ms.filter(|_| is_check_due && !self.has_excess);
         let has_trimmed = age_max_ms
-            .is_some_and(|max_ms| trim_oldest(&mut queue.states, end, now_ms.saturating_sub(max_ms)));
+            .is_some_and(|max_ms| trim_oldest(&mut core.states, end, now_ms.saturating_sub(max_ms)));
         if is_check_due {
             // The last message stays, however old it is.
-            let lane = queue.states.lanes().get(0);
+            let lane = core.states.lanes().get(0);
             let oldest = lane.next_alive(0).filter(|_| lane.alive() > 1);
-            let oldest_ms = oldest.and_then(|(_, seq)| queue.states.store.arrival_ms(seq));
+            let oldest_ms = oldest.and_then(|(_, seq)| core.states.store.arrival_ms(seq));
             let expiry_ms =
                 oldest_ms.zip(settings.age_max_ms).map(|(at_ms, age_ms)| at_ms.saturating_add(age_ms));
             self.steady_until_ms = expiry_ms.unwrap_or(now_ms + STEADY_MS_MAX);

@@ -5,7 +5,7 @@
 //!
 //! - `half_messages`: commits, rollbacks and checks
 
-mod half_messages;
+pub(in crate::broker::queue) mod half_messages;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,9 +15,12 @@ pub(in crate::broker::queue) use half_messages::FailedResolutions;
 use crate::broker::batch::{self, Batch, Message, Role};
 use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::named::{Action, Failure, Refusal, Request};
+use crate::broker::queue::core::Core;
+use crate::broker::queue::incoming::{charges, publishing};
+use crate::broker::queue::kinds::Kind;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, NameHash, Segment};
-use crate::broker::queue::{DeathReason, Effect, OperationResult, Queue};
+use crate::broker::queue::{DeathReason, Effect, OperationResult};
 use crate::broker::role::QueueRole;
 use crate::broker::source::Source;
 
@@ -58,206 +61,203 @@ impl WaitingStats {
     }
 }
 
-impl Queue {
-    /// Enqueues the messages of a publisher, some of which may replace others.
-    pub(in crate::broker::queue) fn enqueue_waiting(
-        &mut self,
-        mut rest: Batch,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let count = rest.count;
-        while rest.count > 0 {
-            let position = count - rest.count;
-            let run = rest.split_while(|message| message.role != Role::Replacement);
-            if run.count > 0 {
-                self.admit(Source::Publisher, run, position, now_ms, effects);
-                continue;
-            }
-            let mut is_first = true;
-            let replacement = rest.split_while(|_| std::mem::take(&mut is_first));
-            if self.enqueue_replacement(replacement, now_ms, effects).is_none() {
-                effects.push(Effect::PublishRejected { position, count: 1, records: Bytes::new() });
-            }
+/// Enqueues the messages of a publisher, some of which may replace others.
+pub(in crate::broker::queue) fn enqueue(
+    core: &mut Core,
+    kind: &mut Kind,
+    mut rest: Batch,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let count = rest.count;
+    while rest.count > 0 {
+        let position = count - rest.count;
+        let run = rest.split_while(|message| message.role != Role::Replacement);
+        if run.count > 0 {
+            publishing::admit(core, kind, Source::Publisher, run, position, now_ms, effects);
+            continue;
+        }
+        let mut is_first = true;
+        let replacement = rest.split_while(|_| std::mem::take(&mut is_first));
+        if enqueue_replacement(core, kind, replacement, now_ms, effects).is_none() {
+            effects.push(Effect::PublishRejected { position, count: 1, records: Bytes::new() });
         }
     }
+}
 
-    /// Enqueues one message in the place of those with its ID. Returns `None` if it is refused.
-    fn enqueue_replacement(&mut self, batch: Batch, now_ms: u64, effects: &mut Vec<Effect>) -> Option<()> {
-        // A replacement is stored even if no message has its ID, so it needs room like any other.
-        let (message, _) = batch::read(&batch.records).filter(|_| self.room_bytes() > 0)?;
-        for seq in self.removable(NameHash::of(&message)?).ok()? {
-            self.states.discard_ready(seq, Exit::Replaced);
+/// Enqueues one message in the place of those with its ID. Returns `None` if it is refused.
+fn enqueue_replacement(
+    core: &mut Core,
+    kind: &mut Kind,
+    batch: Batch,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) -> Option<()> {
+    // A replacement is stored even if no message has its ID, so it needs room like any other.
+    let (message, _) = batch::read(&batch.records).filter(|_| charges::room_bytes(core) > 0)?;
+    for seq in removable(core, NameHash::of(&message)?).ok()? {
+        core.states.discard_ready(seq, Exit::Replaced);
+    }
+    charges::use_room(core, batch.records.len());
+    publishing::enqueue(core, kind, batch, now_ms, effects);
+    Some(())
+}
+
+pub(in crate::broker::queue) fn execute_request(
+    core: &mut Core,
+    kind: &mut Kind,
+    request: &Request,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refusal> {
+    let hash = NameHash::new(&request.id);
+    let result = match request.action {
+        Action::Cancel => cancel(core, hash, request.is_mandatory),
+        Action::Resolve(resolution) => half_messages::resolve(core, kind, hash, resolution, now_ms, effects),
+    };
+    // A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
+    // majority.
+    if core.options.replicated
+        && matches!(result, Err(Refusal::Failed(Failure::NoDelayedMessage | Failure::NoHalfMessage)))
+    {
+        core.states.store.record(&Change::Nothing);
+    }
+    result
+}
+
+pub(in crate::broker::queue) fn request_by_operator(
+    core: &mut Core,
+    kind: &mut Kind,
+    action: Action,
+    id: String,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) -> OperationResult {
+    match execute_request(core, kind, &Request { action, id: id.into(), is_mandatory: true }, now_ms, effects)
+    {
+        Ok(()) => OperationResult::Done(1),
+        Err(Refusal::Failed(failure @ Failure::AlreadyResolved(_))) => {
+            OperationResult::Conflict(failure.reply_text().to_owned())
         }
-        self.use_room(batch.records.len());
-        self.enqueue(batch, now_ms, effects);
-        Some(())
+        Err(Refusal::Failed(_)) => OperationResult::NotFound,
+        Err(Refusal::Undecided) => undecided(),
     }
+}
 
-    /// Cancels, commits or rolls back the messages with an ID, and appends the effects. The result holds only when all records
-    /// so far are synced: a repeated request logs nothing, and relies on the record of the first one.
-    ///
-    /// # Errors
-    /// If the request has had no effect.
-    pub fn change_waiting(
-        &mut self,
-        request: &Request,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<(), Refusal> {
-        self.answer(now_ms, effects, |queue, effects| queue.execute_request(request, now_ms, effects))
+/// Returns the messages with an ID that have not begun to leave.
+pub(super) fn removable(core: &Core, hash: NameHash) -> Result<Vec<u64>, Refusal> {
+    let mut seqs: Vec<_> = core.states.store.named(hash).collect();
+    if seqs.iter().any(|seq| core.states.is_claimed(*seq)) {
+        return Err(Refusal::Undecided);
     }
+    seqs.retain(|seq| core.states.is_ready(*seq));
+    Ok(seqs)
+}
 
-    fn execute_request(
-        &mut self,
-        request: &Request,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> Result<(), Refusal> {
-        let hash = NameHash::new(&request.id);
-        let result = match request.action {
-            Action::Cancel => self.cancel_waiting(hash, request.is_mandatory),
-            Action::Resolve(resolution) => self.resolve(hash, resolution, now_ms, effects),
-        };
-        // A leader that was replaced does not know the newest messages. An empty log record makes its answer wait for a
-        // majority.
-        if self.options.replicated
-            && matches!(result, Err(Refusal::Failed(Failure::NoDelayedMessage | Failure::NoHalfMessage)))
-        {
-            self.states.store.record(&Change::Nothing);
-        }
-        result
-    }
+/// Asks for the records of the messages that wait under an ID.
+pub(in crate::broker::queue) fn find(core: &Core, id: &str) -> OperationResult {
+    removable(core, NameHash::new(id.as_bytes())).map_or_else(|_| undecided(), OperationResult::NeedsRecords)
+}
 
-    pub(in crate::broker::queue) fn request_by_operator(
-        &mut self,
-        action: Action,
-        id: String,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> OperationResult {
-        match self.execute_request(&Request { action, id: id.into(), is_mandatory: true }, now_ms, effects) {
-            Ok(()) => OperationResult::Done(1),
-            Err(Refusal::Failed(failure @ Failure::AlreadyResolved(_))) => {
-                OperationResult::Conflict(failure.reply_text().to_owned())
-            }
-            Err(Refusal::Failed(_)) => OperationResult::NotFound,
-            Err(Refusal::Undecided) => undecided(),
+/// Removes the messages with an ID. With `is_mandatory`, success promises that no consumer gets them.
+fn cancel(core: &mut Core, hash: NameHash, is_mandatory: bool) -> Result<(), Refusal> {
+    let mut cancelled = Vec::new();
+    for seq in removable(core, hash)? {
+        if !is_mandatory || !may_have_left(core, seq).ok_or(Refusal::Undecided)? {
+            cancelled.push(seq);
         }
     }
+    cancelled.iter().for_each(|seq| core.states.discard_ready(*seq, Exit::Cancelled));
+    if cancelled.is_empty() { Err(Refusal::Failed(Failure::NoDelayedMessage)) } else { Ok(()) }
+}
 
-    /// Returns the messages with an ID that have not begun to leave.
-    fn removable(&self, hash: NameHash) -> Result<Vec<u64>, Refusal> {
-        let mut seqs: Vec<_> = self.states.store.named(hash).collect();
-        if seqs.iter().any(|seq| self.states.is_claimed(*seq)) {
-            return Err(Refusal::Undecided);
+/// Logs that a delayed message is about to leave, if it has an ID. Returns whether that is new.
+///
+/// The message is sent only when this record is durable. Otherwise a crash could leave it both here and in its target,
+/// and the next leader would confirm its cancellation although a consumer gets it. A job always needs the record. For a
+/// message that is due, it saves the next leader from refusing cancellations until it has read the due times from disk.
+pub(in crate::broker::queue) fn log_release(core: &mut Core, seq: u64) -> bool {
+    let store = &mut core.states.store;
+    let is_new = store.has_name(seq) && !store.tables().released().contains_key(&seq);
+    if is_new {
+        let number = store.issue_stamp();
+        store.record(&Change::Release { seq, number });
+    }
+    is_new
+}
+
+/// Releases the delayed messages that a job has claimed and is about to move.
+pub(in crate::broker::queue) fn prepare_move(core: &mut Core, seqs: Vec<u64>) -> OperationResult {
+    // The release of a half message would commit it.
+    let has_delays = matches!(core.options.role, QueueRole::Delayed | QueueRole::Orphan);
+    let mut count = 0;
+    for seq in seqs {
+        if has_delays && core.states.is_claimed(seq) && log_release(core, seq) {
+            core.states.set_undoes_release(seq, true);
+            count += 1;
         }
-        seqs.retain(|seq| self.states.is_ready(*seq));
-        Ok(seqs)
     }
+    OperationResult::Done(count)
+}
 
-    /// Asks for the records of the messages that wait under an ID.
-    pub(in crate::broker::queue) fn find_waiting(&self, id: &str) -> OperationResult {
-        self.removable(NameHash::new(id.as_bytes()))
-            .map_or_else(|_| undecided(), OperationResult::NeedsRecords)
+/// Whether a message with an ID may have left before a restart or leader change, or through a job. A queue without
+/// replicas sends due messages without waiting for its log, so after a crash it returns `None` until they are loaded.
+fn may_have_left(core: &Core, seq: u64) -> Option<bool> {
+    let is_released = core.states.store.tables().released().contains_key(&seq);
+    if is_released || core.options.replicated || !core.states.may_have_left(seq) {
+        return Some(is_released);
     }
+    let segment = core.states.store.segment_of(seq)?;
+    if let Some(record) = segment.record(seq) {
+        return Some(core.may_have_sent(seq, DeathReason::Due, record));
+    }
+    segment
+        .next_unloaded()
+        .is_none_or(|next| !core.dead_letters.was_due_before_recovery(next.due.0))
+        .then_some(false)
+}
 
-    /// Removes the messages with an ID. With `is_mandatory`, success promises that no consumer gets them.
-    fn cancel_waiting(&mut self, hash: NameHash, is_mandatory: bool) -> Result<(), Refusal> {
-        let mut cancelled = Vec::new();
-        for seq in self.removable(hash)? {
-            if !is_mandatory || !self.may_have_left(seq).ok_or(Refusal::Undecided)? {
-                cancelled.push(seq);
-            }
-        }
-        cancelled.iter().for_each(|seq| self.states.discard_ready(*seq, Exit::Cancelled));
-        if cancelled.is_empty() { Err(Refusal::Failed(Failure::NoDelayedMessage)) } else { Ok(()) }
-    }
+/// Replaces a ready message by a copy with another due time. Both changes are in the record of one command, so a
+/// crash leaves exactly one of the two. `set_count` writes the number of copies or checks into the new record.
+pub(super) fn replace(
+    core: &mut Core,
+    kind: &mut Kind,
+    seq: u64,
+    message: &Message<'_>,
+    set_count: impl FnOnce(&mut [u8]),
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) {
+    let mut record = Vec::new();
+    message.encode(&mut record);
+    set_count(&mut record);
+    core.states.discard_ready(seq, Exit::Rescheduled);
+    publishing::add_messages(core, kind, Batch::new(record, 1, 1), now_ms, effects);
+}
 
-    /// Logs that a delayed message is about to leave, if it has an ID. Returns whether that is new.
-    ///
-    /// The message is sent only when this record is durable. Otherwise a crash could leave it both here and in its target,
-    /// and the next leader would confirm its cancellation although a consumer gets it. A job always needs the record. For a
-    /// message that is due, it saves the next leader from refusing cancellations until it has read the due times from disk.
-    pub(in crate::broker::queue) fn log_release(&mut self, seq: u64) -> bool {
-        let store = &mut self.states.store;
-        let is_new = store.has_name(seq) && !store.tables().released().contains_key(&seq);
-        if is_new {
-            let number = store.issue_stamp();
-            store.record(&Change::Release { seq, number });
-        }
-        is_new
-    }
-
-    /// Releases the delayed messages that a job has claimed and is about to move.
-    pub(in crate::broker::queue) fn prepare_move(&mut self, seqs: Vec<u64>) -> OperationResult {
-        // The release of a half message would commit it.
-        let has_delays = matches!(self.options.role, QueueRole::Delayed | QueueRole::Orphan);
-        let mut count = 0;
-        for seq in seqs {
-            if has_delays && self.states.is_claimed(seq) && self.log_release(seq) {
-                self.states.set_undoes_release(seq, true);
-                count += 1;
-            }
-        }
-        OperationResult::Done(count)
-    }
-
-    /// Whether a message with an ID may have left before a restart or leader change, or through a job. A queue without
-    /// replicas sends due messages without waiting for its log, so after a crash it returns `None` until they are loaded.
-    fn may_have_left(&self, seq: u64) -> Option<bool> {
-        let is_released = self.states.store.tables().released().contains_key(&seq);
-        if is_released || self.options.replicated || !self.states.may_have_left(seq) {
-            return Some(is_released);
-        }
-        let segment = self.states.store.segment_of(seq)?;
-        if let Some(record) = segment.record(seq) {
-            return Some(self.may_have_sent(seq, DeathReason::Due, record));
-        }
-        segment
-            .next_unloaded()
-            .is_none_or(|next| !self.dead_letters.was_due_before_recovery(next.due.0))
-            .then_some(false)
-    }
-
-    /// Replaces a ready message by a copy with another due time. Both changes are in the record of one command, so a
-    /// crash leaves exactly one of the two. `set_count` writes the number of copies or checks into the new record.
-    fn replace_waiting(
-        &mut self,
-        seq: u64,
-        message: &Message<'_>,
-        set_count: impl FnOnce(&mut [u8]),
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) {
-        let mut record = Vec::new();
-        message.encode(&mut record);
-        set_count(&mut record);
-        self.states.discard_ready(seq, Exit::Rescheduled);
-        self.add_messages(Batch::new(record, 1, 1), now_ms, effects);
-    }
-
-    /// Gives a message a new delay. Returns false if it is not waiting any more.
-    pub(in crate::broker::queue) fn reschedule(
-        &mut self,
-        seq: u64,
-        record: &[u8],
-        delay_ms: u64,
-        now_ms: u64,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
-        let may_have_left =
-            || self.may_have_left(seq).unwrap_or_else(|| self.may_have_sent(seq, DeathReason::Due, record));
-        let is_waiting = self.states.is_ready(seq) && !may_have_left();
-        let Some((message, _)) = batch::read(record).filter(|_| is_waiting) else { return false };
-        self.replace_waiting(
-            seq,
-            &Message { due_at_ms, ..message },
-            |new| batch::set_copies(new, batch::copies(record)),
-            now_ms,
-            effects,
-        );
-        true
-    }
+/// Gives a message a new delay. Returns false if it is not waiting any more.
+pub(in crate::broker::queue) fn reschedule(
+    core: &mut Core,
+    kind: &mut Kind,
+    seq: u64,
+    record: &[u8],
+    delay_ms: u64,
+    now_ms: u64,
+    effects: &mut Vec<Effect>,
+) -> bool {
+    let due_at_ms = Some(now_ms.saturating_add(delay_ms.min(half_messages::NEVER_MS)) + 1);
+    let may_have_left =
+        || may_have_left(core, seq).unwrap_or_else(|| core.may_have_sent(seq, DeathReason::Due, record));
+    let is_waiting = core.states.is_ready(seq) && !may_have_left();
+    let Some((message, _)) = batch::read(record).filter(|_| is_waiting) else { return false };
+    replace(
+        core,
+        kind,
+        seq,
+        &Message { due_at_ms, ..message },
+        |new| batch::set_copies(new, batch::copies(record)),
+        now_ms,
+        effects,
+    );
+    true
 }

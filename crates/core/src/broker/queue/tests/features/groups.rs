@@ -46,7 +46,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn add_tenants(stored: &mut StoredQueue, unacked_max: u32) {
-    let mut options = stored.queue.options.clone();
+    let mut options = stored.queue.core.options.clone();
     options.settings.features.as_mut().unwrap().tenants = Some(by_header("tenant", unacked_max));
     stored.apply(QueueCommand::SetOptions(Box::new(options)));
 }
@@ -266,7 +266,7 @@ fn a_new_leader_keeps_the_order_of_groups_that_are_stalled_behind_a_higher_prior
         stored.apply(QueueCommand::SetOptions(Box::new(quorum(with_groups()))));
         stored.publish((2001..2001 + new).chain([3000]).map(message));
         // Only the last message is still delivered.
-        let seq = stored.queue.states.lanes().iter().last().unwrap().next_seq() - 1;
+        let seq = stored.queue.core.states.lanes().iter().last().unwrap().next_seq() - 1;
         stored.received.push_back(Received { consumer: 1, seq, number: 3000, is_redelivered: false });
         stored.fail_over(1);
         let mut numbers = stored.drain();
@@ -283,7 +283,7 @@ fn a_new_leader_blocks_a_group_whose_delivery_belongs_to_another_tenant() {
         add_tenants(&mut stored, 0);
         let message = |tenant| Numbered::new(tenant).with_text("group", 7).with_text("tenant", tenant);
         stored.publish([0, 1].map(message));
-        let seq = stored.queue.states.store.segments().nth(delivered).unwrap().first();
+        let seq = stored.queue.core.states.store.segments().nth(delivered).unwrap().first();
         stored.received.push_back(Received { consumer: 1, seq, number: 9, is_redelivered: false });
         stored.undergo(incident);
         stored.fail_over(1);
@@ -359,7 +359,7 @@ fn parked_messages_return_to_the_disk() {
     stored.wait(0);
     assert_eq!(received(&stored), [0, 400]);
     stored.undergo(Incident::Spill);
-    assert!(stored.queue.states.store.hot_bytes() < 20_000);
+    assert!(stored.queue.core.states.store.hot_bytes() < 20_000);
     let others = stored.drain().into_iter().filter(|number| *number != 400);
     assert!(others.eq(0..400));
 }

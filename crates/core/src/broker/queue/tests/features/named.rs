@@ -10,6 +10,7 @@ use crate::broker::arguments::{Features, RetrySettings, RetryType, TransactionSe
 use crate::broker::batch::Role;
 use crate::broker::ids::QueueId;
 use crate::broker::named::{Action, Failure, Intent, Refusal, Request, Resolution};
+use crate::broker::queue::kinds::waiting;
 use crate::broker::queue::{
     CommitKey, DeathReason, Effect, Operation, OperationResult, Options, QueueCommand, Settlement,
 };
@@ -105,7 +106,7 @@ proptest! {
         let committed: BTreeSet<_> = with(Some(Resolution::Commit)).map(|(number, _)| number).collect();
         prop_assert_eq!(stored.sent.iter().collect::<BTreeSet<_>>(), committed);
         prop_assert_eq!(stored.stats().waiting.unwrap().in_doubt, with(None).count() as u64);
-        prop_assert_eq!(stored.queue.states.store.alive(), with(None).count() as u64);
+        prop_assert_eq!(stored.queue.core.states.store.alive(), with(None).count() as u64);
     }
 }
 
@@ -242,7 +243,7 @@ fn a_due_message_that_a_handover_holds_back_is_no_repetition() {
     stored.apply(QueueCommand::Tick);
     stored.queue.postpone_dead_letters(&[(1, DeathReason::Due), (2, DeathReason::Due)]);
     stored.hand_over(0);
-    assert_eq!([0, 1, 2].map(|seq| stored.queue.states.may_have_left(seq)), [true, false, false]);
+    assert_eq!([0, 1, 2].map(|seq| stored.queue.core.states.may_have_left(seq)), [true, false, false]);
 }
 
 #[test]
@@ -277,7 +278,7 @@ fn check_index_of_ids(mut stored: StoredQueue, role: Role, removal: Action) {
         .for_each(|incident| stored.undergo(incident));
     for id in (0..COUNT).step_by(37) {
         assert_eq!(
-            stored.queue.find_waiting(&id.to_string()) == OperationResult::NeedsRecords(Vec::new()),
+            waiting::find(&stored.queue.core, &id.to_string()) == OperationResult::NeedsRecords(Vec::new()),
             (1..=16).contains(&(id % 20)),
             "{id}"
         );
@@ -328,7 +329,7 @@ fn an_operator_cannot_bring_back_a_half_message_that_is_pending_or_resolved() {
         let halves =
             roles.into_iter().zip([0, 1, 3, 3, 2, 4]).map(|(role, id)| message(role, id, 10 + id, 100));
         stored.apply(command(stored.batch(halves)));
-        assert_eq!(stored.queue.states.store.alive(), 3);
+        assert_eq!(stored.queue.core.states.store.alive(), 3);
         (2..5).for_each(|id| assert_eq!(request(&mut stored, COMMIT, id), Ok(())));
         stored.wait(0);
         assert_eq!(stored.sent, [1, 2, 13, 14]);

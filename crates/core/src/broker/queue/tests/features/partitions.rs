@@ -26,7 +26,7 @@ pub(super) fn worker(stored: &StoredQueue, id: u64, index: u16) -> ConsumerSpec 
     };
     ConsumerSpec {
         partition: Some(Box::new(Partition { index, first_worker: 0, connection: id, tag: String::new() })),
-        stream: stored.queue.options.is_stream().then(|| Box::new(reader)),
+        stream: stored.queue.core.options.is_stream().then(|| Box::new(reader)),
         ..consumer(id, 2)
     }
 }

@@ -229,7 +229,7 @@ fn a_gap_is_reported_once_if_it_stays_for_ten_seconds() {
 fn a_committed_repetition_of_a_sequence_number_leaves_its_id_free() {
     let deduplication = Some(Box::new(Deduplication { ttl_ms: Some(100), ..Deduplication::default() }));
     let mut stored =
-        StoredQueue::new(queue(9, None).queue.options.with(|it| it.deduplication = deduplication));
+        StoredQueue::new(queue(9, None).queue.core.options.with(|it| it.deduplication = deduplication));
     let with_id = |number, id, sequence| {
         let message = Numbered::new(number).with_text(DEFAULT_HEADER, id).with_text("x-producer-name", 0);
         message.with("x-sequence-number", &AMQPValue::LongLongInt(sequence))

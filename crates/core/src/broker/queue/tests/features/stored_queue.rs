@@ -100,16 +100,17 @@ impl StoredQueue {
         );
         effects.into_iter().for_each(|effect| self.carry_out(effect));
         if let Some(outline) = self.outline(&self.queue) {
-            crate::broker::queue::invariants::check(&self.queue.states);
+            crate::broker::queue::invariants::check(&self.queue.core.states);
             assert_eq!(Some(outline), self.outline(&self.follower), "the follower differs");
         }
     }
 
     /// A queue that is not replicated skips message numbers without a log record.
     fn outline(&self, queue: &Queue) -> Option<String> {
-        let is_small = self.queue.stored_count() + self.queue.states.store.tables().producers().count() < 200;
+        let is_small =
+            self.queue.stored_count() + self.queue.core.states.store.tables().producers().count() < 200;
         let outline = (is_small && self.log.len() < 1000).then(|| queue.outline())?;
-        let length = if self.queue.options.replicated { None } else { outline.find("next numbers") };
+        let length = if self.queue.core.options.replicated { None } else { outline.find("next numbers") };
         Some(outline[..length.unwrap_or(outline.len())].to_owned())
     }
 
@@ -333,7 +334,7 @@ impl StoredQueue {
         let recover = || {
             let mut queue = disk::restore(self.row.as_deref(), &self.chunks);
             self.log.iter().for_each(|changes| disk::replay(&mut queue, changes));
-            queue.set_options(self.queue.options.clone());
+            queue.set_options(self.queue.core.options.clone());
             queue
         };
         let (queue, follower) = (recover(), recover());

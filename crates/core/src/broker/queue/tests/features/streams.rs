@@ -116,7 +116,8 @@ fn slow_consumers_read_a_chunk_once_for_each_window_and_skip_nothing() {
     stored.wait(0);
     while let Some(received) = stored.received.pop_front() {
         stored.spill_within(SHARE_BYTES);
-        let bytes: usize = stored.queue.states.store.segments().map(|segment| segment.bytes().len()).sum();
+        let bytes: usize =
+            stored.queue.core.states.store.segments().map(|segment| segment.bytes().len()).sum();
         assert!(bytes <= SHARE_BYTES, "{bytes} bytes are in memory");
         numbers[usize::from(received.consumer == 2)].push(received.number);
         stored.ack(received);
@@ -176,7 +177,7 @@ fn publish_quarters(stored: &mut StoredQueue, count: u64) {
 }
 
 fn hot_segments(stored: &StoredQueue) -> usize {
-    stored.queue.states.store.segments().filter(|segment| segment.is_hot()).count()
+    stored.queue.core.states.store.segments().filter(|segment| segment.is_hot()).count()
 }
 
 #[test]
@@ -219,7 +220,7 @@ fn skipped_offsets_stay_unused_after_a_crash_and_in_the_row_of_a_follower() {
     stored.undergo(Incident::Crash);
     let mut follower = crate::broker::queue::Queue::default();
     follower.restore_row(&stored.queue.follower_row()).unwrap();
-    assert_eq!(follower.states.lanes().get(0).next_seq(), next);
+    assert_eq!(follower.core.states.lanes().get(0).next_seq(), next);
     stored.publish([Numbered::new(3)]);
     stored.consume(1, 10, Some(from(StreamStart::Offset(0))));
     stored.wait(0);

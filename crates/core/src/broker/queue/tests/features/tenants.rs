@@ -65,7 +65,7 @@ fn consumers_on_one_channel_share_its_prefetch_and_receive_a_tenant_in_order() {
 #[test]
 fn a_paused_queue_delivers_nothing_and_reports_the_rates_and_ages_of_its_tenants() {
     let mut stored = fair_queue();
-    let options = stored.queue.options.clone();
+    let options = stored.queue.core.options.clone();
     stored.publish((0..50).map(|number| Numbered::new(number).with_text("tenant", 7)));
     stored.consume(1, 10, None);
     stored.apply(QueueCommand::SetOptions(Box::new(Options { paused: true, ..options.clone() })));

@@ -97,7 +97,7 @@ fn consume(stored: &mut StoredQueue) {
         filter: Default::default(),
         matches_unfiltered: false,
     };
-    stored.consume(7, 3, stored.queue.options.is_stream().then_some(reader));
+    stored.consume(7, 3, stored.queue.core.options.is_stream().then_some(reader));
 }
 
 /// Returns the part for queue 2 of the transaction with the token 5.

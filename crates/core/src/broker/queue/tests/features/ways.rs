@@ -46,8 +46,8 @@ fn migrated_messages_meet_the_checks_of_the_table() {
         });
         let outcome = match (
             stored.queue.counts().ready,
-            stored.queue.options.settings.overflow,
-            stored.queue.options.settings.max_length,
+            stored.queue.core.options.settings.overflow,
+            stored.queue.core.options.settings.max_length,
         ) {
             (2, ..) => "stored",
             (1, Overflow::DropHead, Some(_)) => "pushes out",
