@@ -5,8 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::broker::ids::QueueId;
+use warren_core::broker::maps::Map;
 
-use super::Shard;
+use super::Slot;
 use crate::base::requests::{Goal, QueueResponse, ReplyTo};
 
 /// A request is answered after this time in any case, because the shard cannot see that a requester on another node has left.
@@ -45,21 +46,18 @@ impl AwaitedCounts {
         self.deadlines.insert((requests[0].0, queue));
         self.changed.push(queue);
     }
-}
 
-impl Shard {
     /// Must be the last step of a round. A later change would cause another round, and above the memory limit each round
     /// updates queues, so the shard would never rest.
     #[inline(never)]
-    pub(super) fn answer_awaited_counts(&mut self, now_ms: u64) {
-        let AwaitedCounts { requests, deadlines, changed } = &mut self.requesters.counts;
+    pub(super) fn answer(&mut self, slots: &Map<QueueId, Box<Slot>>, now_ms: u64) {
+        let Self { requests, deadlines, changed } = self;
         changed.extend(
             deadlines.iter().take_while(|(until_ms, _)| *until_ms <= now_ms).map(|(_, queue)| *queue),
         );
         for queue in changed.drain(..) {
             let Some(waiting) = requests.get_mut(&queue) else { continue };
-            let counts =
-                self.slots.get(&queue).filter(|slot| !slot.is_closed).map(|slot| slot.queue.counts());
+            let counts = slots.get(&queue).filter(|slot| !slot.is_closed).map(|slot| slot.queue.counts());
             let first_ms = waiting[0].0;
             let is_over = |(until_ms, goal, _): &mut (u64, Goal, ReplyTo)| {
                 *until_ms <= now_ms || counts.is_none_or(|counts| goal.is_reached(&counts))

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 
 use warren_core::broker::ids::TargetQueue;
 
-use super::Shard;
+use super::core::Core;
 use crate::base::hold::Held;
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
@@ -97,24 +97,21 @@ impl Blockers {
         }
         blocker.is_some()
     }
-}
 
-impl Shard {
-    /// Becomes ready when a blocker has ended. The caller must then run a round.
+    /// Becomes ready when a blocker has ended.
     #[inline]
-    pub(crate) fn poll_blockers(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.transfers.blockers.0.is_empty() { Poll::Pending } else { self.poll_waits(cx) }
+    pub(super) fn poll(&mut self, core: &Core, cx: &mut Context<'_>) -> Poll<()> {
+        if self.0.is_empty() { Poll::Pending } else { self.poll_waits(core, cx) }
     }
 
     #[cold]
-    fn poll_waits(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let waits = &mut self.transfers.blockers.0;
-        let count = waits.len();
-        waits.retain(|blocker, wait| {
+    fn poll_waits(&mut self, core: &Core, cx: &mut Context<'_>) -> Poll<()> {
+        let count = self.0.len();
+        self.0.retain(|blocker, wait| {
             let begin =
-                || Box::pin(blocker.ended(Arc::clone(&self.shared), Arc::clone(&self.mailbox))) as Wait;
+                || Box::pin(blocker.ended(Arc::clone(&core.shared), Arc::clone(&core.mailbox))) as Wait;
             wait.get_or_insert_with(begin).as_mut().poll(cx).is_pending()
         });
-        if waits.len() < count { Poll::Ready(()) } else { Poll::Pending }
+        if self.0.len() < count { Poll::Ready(()) } else { Poll::Pending }
     }
 }

@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use warren_core::broker::arguments::Overflow;
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{Charges, Queue, QueueCommand, Usage};
-use warren_core::broker::source::Source;
-use warren_core::broker::source::Storage;
+use warren_core::broker::queue::{Charges, Queue, Usage};
+use warren_core::broker::source::{Source, Storage};
+use warren_core::debug_unreachable;
 
-use super::{Shard, Slot};
+use super::Slot;
+use super::core::Core;
+use super::dead_letters::Transfers;
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::resources::storage_accounts::Account;
 
@@ -91,81 +93,53 @@ impl Slot {
     }
 }
 
-impl Shard {
-    /// Runs `work`, which offers messages of this source to a queue, under the charges of the queue. Also returns whether
-    /// these have left no room.
-    #[inline(always)]
-    pub(super) fn with_charges<T>(
-        &mut self,
-        id: QueueId,
-        source: Source,
-        work: impl FnOnce(&mut Self) -> T,
-    ) -> (T, bool) {
-        let Some(charges) = self.charges(id, source) else { return (work(self), false) };
-        self.replace_charges(id, Some(charges));
-        let result = work(self);
-        (result, self.replace_charges(id, None).is_some_and(|left| left.room_bytes == 0))
-    }
+pub(super) fn replace(core: &mut Core, id: QueueId, charges: Option<Charges>) -> Option<Charges> {
+    core.slots.get_mut(&id)?.queue.replace_charges(charges)
+}
 
-    fn replace_charges(&mut self, id: QueueId, charges: Option<Charges>) -> Option<Charges> {
-        self.slots.get_mut(&id)?.queue.replace_charges(charges)
+/// Returns `None` if no account limits these messages.
+#[inline(always)]
+pub(super) fn of_queue(core: &Core, transfers: &Transfers, id: QueueId, source: Source) -> Option<Charges> {
+    let slot = core.slots.get(&id).filter(|slot| slot.takes_commands())?;
+    let account = &slot.meter.account;
+    let room_bytes = match source.rules().storage {
+        Storage::New => account.room_bytes(),
+        Storage::Stored => u64::MAX,
+        Storage::Copied | Storage::Moved | Storage::Admitted => return None,
+    };
+    if !slot.limits_dead_letters() {
+        return (room_bytes != u64::MAX).then_some(Charges { room_bytes, dead_letters: None });
     }
+    let waiting = account.waiting(Some(&slot.entry.name));
+    // With `drop-head`, each publish to a full queue causes a dead letter. That is no reason to refuse while they arrive.
+    let is_failing = waiting.messages > 0 || transfers.is_blocked(id);
+    let in_flight = if is_failing { slot.queue.dead_letters_in_flight() } else { Usage::default() };
+    let is_used_up = account.is_used_up(&slot.entry, waiting.combine(in_flight, u64::max));
+    Some(Charges { room_bytes: if is_used_up { 0 } else { room_bytes }, dead_letters: Some(waiting) })
+}
 
-    /// Returns `None` if no account limits these messages.
-    #[inline(always)]
-    fn charges(&self, id: QueueId, source: Source) -> Option<Charges> {
-        let slot = self.slots.get(&id).filter(|slot| slot.takes_commands())?;
-        let account = &slot.meter.account;
-        let room_bytes = match source.rules().storage {
-            Storage::New => account.room_bytes(),
-            Storage::Stored => u64::MAX,
-            Storage::Copied | Storage::Moved | Storage::Admitted => return None,
-        };
-        if !slot.limits_dead_letters() {
-            return (room_bytes != u64::MAX).then_some(Charges { room_bytes, dead_letters: None });
-        }
-        let waiting = account.waiting(Some(&slot.entry.name));
-        // With `drop-head`, each publish to a full queue causes a dead letter. That is no reason to refuse while they arrive.
-        let is_failing = waiting.messages > 0 || self.transfers.is_blocked(id);
-        let in_flight = if is_failing { slot.queue.dead_letters_in_flight() } else { Usage::default() };
-        let is_used_up = account.is_used_up(&slot.entry, waiting.combine(in_flight, u64::max));
-        Some(Charges { room_bytes: if is_used_up { 0 } else { room_bytes }, dead_letters: Some(waiting) })
-    }
+/// Counts and logs publishes that a queue has refused. `has_no_room` is the result of [`Self::with_charges`].
+pub(super) fn count_rejected(core: &Core, id: QueueId, count: u64, has_no_room: bool) {
+    let Some(slot) = core.slots.get(&id) else {
+        return debug_unreachable!("only an existing queue refuses messages");
+    };
+    let (entry, account) = (&slot.entry, &slot.meter.account);
+    let own = || account.waiting(Some(&entry.name));
+    let rejects = entry.settings.overflow != Overflow::DropHead;
+    let has_waiting = slot.limits_dead_letters() && (has_no_room || rejects && own().messages > 0);
+    let reason = if has_no_room && (account.room_bytes() == 0 || !has_waiting) {
+        RefusalReason::VhostFull
+    } else if has_waiting {
+        RefusalReason::DeadLettersWaiting
+    } else if entry.role.serves_exchange() {
+        RefusalReason::ExchangeRefused
+    } else {
+        RefusalReason::QueueFull
+    };
+    core.shared.failures.count_refused(reason, &entry.vhost, Some(&entry.name), count);
+}
 
-    /// Prepares a measurement of stored bytes. A vhost that IDs have filled takes no new ones, so nothing else would remove
-    /// the expired ones, and it would stay full.
-    pub(super) fn forget_expired_ids(&mut self, queues: &[QueueId], now_ms: u64) {
-        for id in queues {
-            let slot = self.slots.get(id).filter(|slot| slot.takes_commands());
-            if let Some(bytes_max) = slot.and_then(|slot| slot.queue.unexpired_id_bytes(now_ms)) {
-                self.for_queue(*id, |shard| {
-                    shard.apply(*id, QueueCommand::ForgetIds(bytes_max), now_ms);
-                });
-            }
-        }
-    }
-
-    /// Counts and logs publishes that a queue has refused. `has_no_room` is the result of [`Self::with_charges`].
-    pub(super) fn count_rejected(&self, id: QueueId, count: u64, has_no_room: bool) {
-        let Some(slot) = self.slots.get(&id) else { return };
-        let (entry, account) = (&slot.entry, &slot.meter.account);
-        let own = || account.waiting(Some(&entry.name));
-        let rejects = entry.settings.overflow != Overflow::DropHead;
-        let has_waiting = slot.limits_dead_letters() && (has_no_room || rejects && own().messages > 0);
-        let reason = if has_no_room && (account.room_bytes() == 0 || !has_waiting) {
-            RefusalReason::VhostFull
-        } else if has_waiting {
-            RefusalReason::DeadLettersWaiting
-        } else if entry.role.serves_exchange() {
-            RefusalReason::ExchangeRefused
-        } else {
-            RefusalReason::QueueFull
-        };
-        self.shared.failures.count_refused(reason, &entry.vhost, Some(&entry.name), count);
-    }
-
-    /// Whether the vhost of a queue has room for more than one copy of a message that leaves it.
-    pub(super) fn may_copy(&self, id: QueueId) -> bool {
-        self.slots.get(&id).is_none_or(|slot| slot.meter.account.room_for_copies_bytes() > 0)
-    }
+/// Whether the vhost of a queue has room for more than one copy of a message that leaves it.
+pub(super) fn may_copy(core: &Core, id: QueueId) -> bool {
+    core.slots.get(&id).is_none_or(|slot| slot.meter.account.room_for_copies_bytes() > 0)
 }

@@ -14,20 +14,24 @@ use warren_core::broker::role::QueueRole;
 use warren_core::broker::source::Source;
 use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Reason;
+use warren_core::debug_unreachable;
 use warren_machine::sometimes;
 
 use super::blockers::{Blocker, Blockers};
+use super::core::Core;
 use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
+use super::transfer_routing::Transfer;
 use super::undeliverable::UndeliverableMessages;
-use super::{Shard, Slot};
+use super::{Slot, charges};
 use crate::base::hold::Held;
+use crate::base::inputs::ShardInput;
+use crate::base::mailbox::Mailbox;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::Leadership;
 use crate::base::resources::disk_budget::copied_bytes;
 use crate::base::shared::Shared;
-use crate::base::statistics::FailureRecorder;
-use crate::base::statistics::{Failure, FailureReason};
+use crate::base::statistics::{Failure, FailureReason, FailureRecorder};
 use crate::base::ticket::{Origin, Ticket};
 use crate::queues::transfer::{BATCH_BYTES, TransferBatch, TransferBatches};
 
@@ -55,9 +59,9 @@ pub(super) struct Transfers {
     round_work: usize,
     pub(super) batches: TransferBatches,
     /// For groups: the term of this leader, and until when no other node can lead, Unix milliseconds.
-    lease: Option<(Leadership, u64)>,
+    pub(super) lease: Option<(Leadership, u64)>,
     /// For groups: dead letters stay in their queues, because the leader hands over.
-    is_held: bool,
+    pub(super) is_held: bool,
     /// Batches that must wait until the records up to this index are safe.
     uncommitted: VecDeque<(u64, TransferBatch)>,
     /// By source queue: the target that its next dead letter waits for, and the disk space that it needs, in bytes.
@@ -76,6 +80,49 @@ pub(super) struct Transfers {
 struct SentWhileFull {
     target: TargetQueue,
     bytes: usize,
+}
+
+/// A pending message with its new header and its targets.
+struct Routed<'a> {
+    pending: &'a PendingTransfer,
+    transfer: Transfer<'a>,
+    targets: &'a [TargetQueue],
+    /// The disk space that the copies need.
+    disk_bytes: u64,
+}
+
+impl Routed<'_> {
+    /// Returns the queues that get a copy, now or for a delay.
+    fn queues(&self) -> impl Iterator<Item = &TargetQueue> {
+        self.targets.iter().chain(self.transfer.delay_queues())
+    }
+
+    fn queue_count(&self) -> usize {
+        self.targets.len() + self.transfer.delay_queues().len()
+    }
+
+    /// Returns the ticket with which a refused message has arrived, or a new one.
+    fn ticket(&self, mailbox: &Arc<Mailbox<ShardInput>>, is_deferred: bool) -> Arc<Ticket> {
+        let PendingTransfer { source, seq, ticket, .. } = self.pending;
+        ticket.clone().unwrap_or_else(|| {
+            let origin =
+                seq.map_or(Origin::RefusedPublish, |seq| Origin::Queue(source.id, seq, self.transfer.exit()));
+            let is_at_least_once = self.transfer.is_at_least_once(source) || is_deferred && seq.is_some();
+            Ticket::with_sender(mailbox, origin, Some(Arc::clone(source)), is_at_least_once)
+        })
+    }
+}
+
+/// What happens to a routed message.
+enum Decision {
+    /// The targets get it. `copies` counts the copies of the original message, see [`copies_after`].
+    Send { copies: u32 },
+    /// It stays in its queue until the shard of this target has room.
+    WaitForShard(TargetQueue),
+    /// It stays in its queue until the blocker has ended for this target.
+    Wait(TargetQueue, Blocker),
+    /// It cannot reach its targets. The broker retries a deferred message until its vhost has room for the copies.
+    Undeliverable { reason: Reason, is_deferred: bool },
 }
 
 impl Transfers {
@@ -106,7 +153,7 @@ impl Transfers {
             && self.undeliverable.next_report_ms().is_none()
     }
 
-    /// Whether [`Shard::retry_blocked_transfers`] has anything to look at.
+    /// Whether [`Self::take_unblocked`] has anything to look at.
     #[inline]
     pub(super) fn has_paused_sources(&self) -> bool {
         !(self.blocked.is_empty()
@@ -125,129 +172,124 @@ impl Transfers {
     ) {
         self.batches.add(Source::DeadLetters, targets, message, copies, ticket);
     }
-}
 
-impl Shard {
     /// Adds a dead letter of a queue to the pending transfers.
-    pub(super) fn dead_letter(&mut self, id: QueueId, seq: u64, reason: DeathReason, record: Bytes) {
-        let Some(slot) = self.slots.get(&id) else { return };
+    pub(super) fn add_dead_letter(
+        &mut self,
+        core: &Core,
+        id: QueueId,
+        seq: u64,
+        reason: DeathReason,
+        record: Bytes,
+    ) {
+        let Some(slot) = core.slots.get(&id) else {
+            return debug_unreachable!("only a queue of this shard has dead letters");
+        };
         let source = Arc::clone(&slot.entry);
         let is_repeated = slot.queue.may_have_sent(seq, reason, &record);
         let record = if is_repeated { batch::mark_as_duplicates(&record) } else { record };
-        self.transfers.pending.push(PendingTransfer { source, reason, record, seq: Some(seq), ticket: None });
+        self.pending.push(PendingTransfer { source, reason, record, seq: Some(seq), ticket: None });
     }
 
     /// Returns dead letters to their queue until its next turn.
-    pub(super) fn keep_dead_letters(&mut self, id: QueueId, kept: &[(u64, DeathReason)]) {
-        if let Some(slot) = self.slots.get_mut(&id) {
+    pub(super) fn keep_dead_letters(&mut self, core: &mut Core, id: QueueId, kept: &[(u64, DeathReason)]) {
+        if let Some(slot) = core.slots.get_mut(&id) {
             slot.queue.postpone_dead_letters(kept);
-            self.transfers.pending.wait_for_turn(id);
+            self.pending.wait_for_turn(id);
         }
     }
 
-    /// Transfers pending messages until the round has done enough work for them.
-    pub(super) fn transfer_pending(&mut self, now_ms: u64) {
-        self.transfers.round_work = 0;
-        while self.transfers.round_work < ROUND_WORK_MAX && !self.transfers.pending.is_empty() {
-            match self.transfers.pending.next_turn() {
+    /// Begins the transfers of a round, which does only a limited amount of work for them.
+    pub(super) fn begin_round(&mut self) {
+        self.round_work = 0;
+    }
+
+    /// Transfers pending messages until the round has done enough work for them. Returns early with a queue whose turn
+    /// has come: the caller resumes its dead letters, and calls this again.
+    pub(super) fn transfer_pending(&mut self, core: &mut Core, now_ms: u64) -> Option<QueueId> {
+        while self.round_work < ROUND_WORK_MAX && !self.pending.is_empty() {
+            self.round_work += 1;
+            match self.pending.next_turn() {
                 Some(id) if self.is_waiting_for_target(id) => {}
-                Some(id) => _ = self.apply(id, QueueCommand::ResumeDeadLetters, now_ms),
-                None => self.transfer_next(now_ms),
+                Some(id) => return Some(id),
+                None => self.transfer_next(core, now_ms),
             }
-            self.transfers.round_work += 1;
         }
+        None
     }
 
     /// Whether the queue continues when a target has capacity again.
     fn is_waiting_for_target(&self, id: QueueId) -> bool {
         let is_paused = |sent: &SentWhileFull| sent.bytes >= WHOLE_ALLOWANCE_BYTES;
-        self.transfers.is_blocked(id) || self.transfers.sent_while_full.get(&id).is_some_and(is_paused)
+        self.is_blocked(id) || self.sent_while_full.get(&id).is_some_and(is_paused)
     }
 
-    /// Returns when transfers need a round although no blocker has ended.
-    #[inline]
-    pub(super) fn transfers_due_ms(&self) -> Option<u64> {
-        self.commits
-            .deletions
-            .timeout_at_ms()
-            .into_iter()
-            .chain(self.transfers.undeliverable.next_due_ms())
-            .min()
+    /// Sends and logs the undeliverable messages of this round. Returns the queues that have waited for that.
+    pub(super) fn send_undeliverable(&mut self, core: &Core, now_ms: u64) -> Vec<QueueId> {
+        self.undeliverable.send(&core.shared, &mut self.batches, &mut self.blockers, now_ms)
     }
 
-    /// Sends and logs the undeliverable messages of this round, and resumes the queues that have waited for that.
-    pub(super) fn send_undeliverable(&mut self, now_ms: u64) {
-        let Transfers { undeliverable, batches, blockers, .. } = &mut self.transfers;
-        for id in undeliverable.send(&self.shared, batches, blockers, now_ms) {
-            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+    /// Lets the present dead letters of a queue become undeliverable if their targets are not available. Returns whether
+    /// the queue has waited for such a target, and must be resumed.
+    pub(super) fn give_up_dead_letters(&mut self, id: QueueId) -> bool {
+        let was_blocked = self.blocked.remove(&id).is_some();
+        if was_blocked {
+            self.closing.insert(id);
         }
+        was_blocked
     }
 
-    /// Lets the present dead letters of a queue become undeliverable if their targets are not available.
-    pub(super) fn give_up_dead_letters(&mut self, id: QueueId, now_ms: u64) {
-        if self.transfers.blocked.remove(&id).is_some() {
-            self.transfers.closing.insert(id);
-            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
-        }
-    }
-
-    /// Resumes the dead letters of queues whose targets have capacity again.
-    pub(super) fn retry_blocked_transfers(&mut self, now_ms: u64) {
-        self.resume_checks();
+    /// Returns the queues whose targets have capacity again, so that the caller resumes their dead letters.
+    pub(super) fn take_unblocked(&mut self, core: &mut Core, now_ms: u64) -> Vec<QueueId> {
+        self.resume_checks(core);
         // The deletion may have been refused.
-        self.transfers
-            .closing
-            .retain(|id| self.slots.get(id).is_some_and(|slot| slot.queue.dead_letter_count() > 0));
-        let Transfers { sent_while_full, blocked, blockers, is_held, .. } = &mut self.transfers;
+        self.closing.retain(|id| core.slots.get(id).is_some_and(|slot| slot.queue.dead_letter_count() > 0));
+        let Self { sent_while_full, blocked, blockers, is_held, .. } = self;
         let mut sources = Vec::new();
         let mut keeps_waiting = |id: &QueueId, blocker: Option<Blocker>| {
             sources.extend(blocker.is_none().then_some(*id));
             blockers.note(blocker)
         };
         sent_while_full
-            .retain(|id, sent| keeps_waiting(id, Blocker::of_mailbox(&self.shared.queues, sent.target)));
+            .retain(|id, sent| keeps_waiting(id, Blocker::of_mailbox(&core.shared.queues, sent.target)));
         blocked.retain(|id, (target, disk_bytes)| {
             let blocker = |slot: &Slot| {
-                blocker_of_node(&self.shared, *is_held, *disk_bytes, now_ms)
-                    .or_else(|| blocker_of_target(&self.shared.queues, &slot.entry, *target))
+                blocker_of_node(&core.shared, *is_held, *disk_bytes, now_ms)
+                    .or_else(|| blocker_of_target(&core.shared.queues, &slot.entry, *target))
             };
-            keeps_waiting(id, self.slots.get(id).and_then(|slot| blocker(slot)))
+            keeps_waiting(id, core.slots.get(id).and_then(|slot| blocker(slot)))
         });
-        for id in sources {
-            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
-        }
+        sources
     }
 
-    fn resume_checks(&mut self) {
-        let own_mailbox = (!self.mailbox.has_capacity()).then_some(Blocker::OwnMailbox);
-        if self.transfers.paused_checks.is_empty() || self.transfers.blockers.note(own_mailbox) {
+    fn resume_checks(&mut self, core: &mut Core) {
+        let own_mailbox = (!core.mailbox.has_capacity()).then_some(Blocker::OwnMailbox);
+        if self.paused_checks.is_empty() || self.blockers.note(own_mailbox) {
             return;
         }
-        for (id, target) in std::mem::take(&mut self.transfers.paused_checks) {
-            let Some(slot) = self.slots.get_mut(&id) else { continue };
-            if self.transfers.blockers.note(slot.blocker_of_checks(
-                &self.shared.queues,
-                &self.shared.resources,
-                target,
-            )) {
-                self.transfers.paused_checks.insert(id, target);
+        for (id, target) in std::mem::take(&mut self.paused_checks) {
+            // The exchange may have been deleted.
+            let Some(slot) = core.slots.get_mut(&id) else { continue };
+            if self.blockers.note(slot.blocker_of_checks(&core.shared.queues, &core.shared.resources, target))
+            {
+                self.paused_checks.insert(id, target);
             } else {
                 slot.queue.set_checks_paused(false);
-                self.update_slot(id);
+                core.update_slot(self, id);
             }
         }
     }
 
     /// Removes the state of a deleted queue, and reports its dead letters as dropped. Those in flight still arrive, or
     /// become undeliverable.
-    pub(super) fn forget_transfers(&mut self, slot: &Slot) {
+    pub(super) fn forget(&mut self, core: &Core, slot: &Slot) {
         let (source, count) = (&slot.entry, slot.queue.dead_letter_count());
-        slot.share_dead_letters(self.shared.clock.steady_ms());
-        self.transfers.blocked.remove(&source.id);
-        self.transfers.sent_while_full.remove(&source.id);
+        slot.share_dead_letters(core.shared.clock.steady_ms());
+        self.blocked.remove(&source.id);
+        self.sent_while_full.remove(&source.id);
         // The queue of an exchange is deleted on request, with all messages that wait in it.
         if count > 0 && !source.role.serves_exchange() {
-            self.shared.statistics.count_undeliverable(0, count);
+            core.shared.statistics.count_undeliverable(0, count);
             tracing::warn!(
                 vhost = &*source.vhost,
                 source_queue = &*source.name,
@@ -270,187 +312,167 @@ impl Shard {
     ///
     /// The source keeps the message until the ticket completes, and only then logs its removal. A crash in between
     /// leaves it in both queues. The other order, removal first, would leave it in neither.
-    pub(super) fn transfer_next(&mut self, now_ms: u64) {
-        let is_overloaded = self.has_too_many_refused();
-        let Some(pending) = self.transfers.pending.pop() else { return };
-        self.for_queue(pending.source.id, |shard| shard.transfer(pending, is_overloaded, now_ms));
+    pub(super) fn transfer_next(&mut self, core: &mut Core, now_ms: u64) {
+        let is_overloaded = self.has_too_many_refused(core);
+        let Some(pending) = self.pending.pop() else {
+            return debug_unreachable!("callers check that a message is pending");
+        };
+        let outer = core.current_queue.replace(pending.source.id);
+        let mut targets = std::mem::take(&mut self.targets);
+        targets.clear();
+        self.transfer(core, &pending, &mut targets, is_overloaded, now_ms);
+        self.targets = targets;
+        core.current_queue = outer;
     }
 
-    fn transfer(&mut self, pending: PendingTransfer, is_overloaded: bool, now_ms: u64) {
-        let PendingTransfer { source, reason, record, seq, ticket } = &pending;
+    fn transfer(
+        &mut self,
+        core: &mut Core,
+        pending: &PendingTransfer,
+        targets: &mut Vec<TargetQueue>,
+        is_overloaded: bool,
+        now_ms: u64,
+    ) {
+        let PendingTransfer { source, reason, record, seq, .. } = pending;
         if seq.is_some() && self.is_waiting_for_target(source.id) {
-            return self.return_to_queue(pending);
+            return self.return_to_queue(core, pending);
         }
-        let mut targets = std::mem::take(&mut self.transfers.targets);
-        targets.clear();
-        let Some(transfer) =
-            self.transfers.prepare_transfer(&self.shared, source, *reason, record, now_ms, &mut targets)
+        let Some(transfer) = self.prepare_transfer(&core.shared, source, *reason, record, now_ms, targets)
         else {
-            // A policy has removed the dead-letter exchange since the message died.
-            match (seq, ticket) {
-                (Some(seq), _) => {
-                    self.apply(source.id, QueueCommand::DeadLettered(vec![*seq], reason.exit()), now_ms);
-                }
-                (None, Some(ticket)) => Arc::clone(ticket).refuse(source.id, record.clone()),
-                (None, None) => {}
-            }
-            return;
+            return end_without_exchange(core, pending);
         };
-        let count = targets.len() + transfer.delay_queues().len();
-        self.transfers.round_work += TRANSFER_WORK + count * (1 + record.len() / BYTES_PER_UNIT);
-        // The allowance of each source is too much for wide fan-outs. With 8,000 queues that dead-letter to all of them, one
-        // message would put 64 million copies into the mailboxes, and the publishes of all vhosts behind them.
-        if count > TARGETS_WHILE_FULL_MAX
-            && seq.is_some()
-            && let Some(full) = targets.iter().copied().find(|target| self.is_local_and_full(*target))
-        {
-            self.transfers.targets = targets;
-            self.note_sent_while_full(source.id, full, WHOLE_ALLOWANCE_BYTES);
-            return self.return_to_queue(pending);
+        let bytes_for = |queues| copied_bytes(&core.shared.queues, queues, record.len());
+        let disk_bytes = (bytes_for(targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
+        let routed = Routed { pending, transfer, targets, disk_bytes };
+        self.round_work += TRANSFER_WORK + routed.queue_count() * (1 + record.len() / BYTES_PER_UNIT);
+
+        match self.decide(core, &routed, is_overloaded, now_ms) {
+            Decision::Send { copies } => self.send_copies(core, routed, copies, now_ms),
+            Decision::Undeliverable { reason, is_deferred } => {
+                self.set_aside(core, &routed, reason, is_deferred, now_ms);
+            }
+            Decision::WaitForShard(target) => {
+                self.note_sent_while_full(core, source.id, target, WHOLE_ALLOWANCE_BYTES);
+                return self.return_to_queue(core, pending);
+            }
+            Decision::Wait(target, blocker) => {
+                self.blockers.note(Some(blocker));
+                self.blocked.insert(source.id, (target, disk_bytes));
+                return self.return_to_queue(core, pending);
+            }
         }
-        let bytes_for = |queues| copied_bytes(&self.shared.queues, queues, record.len());
-        let disk_bytes = (bytes_for(&targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
-        let blocked_by = || {
-            if let Some(blocker) = blocker_of_node(&self.shared, self.transfers.is_held, disk_bytes, now_ms) {
-                return Some((source.target(), blocker));
-            }
-            let mut all = targets.iter().chain(transfer.delay_queues());
-            all.find_map(|target| Some((*target, blocker_of_target(&self.shared.queues, source, *target)?)))
-        };
-        // An undeliverable message needs disk space too. The whole backlog of a queue that an operator deletes to free the
-        // disk would otherwise be written once more, and stop the node.
-        let may_give_up = || {
-            self.transfers.closing.contains(&source.id)
-                && self.shared.resources.disk_budget.has_room_for(record.len() as u64)
-        };
+        core.shared.statistics.count_deaths(*reason, 1);
+        if matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit) {
+            note_retries(&core.shared.failures, source, record, *reason);
+        }
+    }
+
+    /// Decides about a message without changing anything. Only a message that is still in its queue can wait.
+    fn decide(&self, core: &Core, routed: &Routed<'_>, is_overloaded: bool, now_ms: u64) -> Decision {
+        let (pending, count) = (routed.pending, routed.queue_count());
+        let failure = routed.transfer.failure();
         // Queues that dead-letter to each other multiply messages without any publish. Far above the limit of its vhost, a
         // message therefore waits as one at-least-once copy, which the broker retries until there is room.
-        let is_deferred = count > 1 && transfer.failure().is_none() && !self.may_copy(source.id);
-        let copies = match seq.is_some().then(blocked_by).flatten() {
-            Some(_) if may_give_up() => Err(Reason::SourceDeleted),
-            Some((target, blocker)) => {
-                self.transfers.blockers.note(Some(blocker));
-                self.transfers.blocked.insert(source.id, (target, disk_bytes));
-                self.transfers.targets = targets;
-                return self.return_to_queue(pending);
+        let is_deferred = count > 1 && failure.is_none() && !charges::may_copy(core, pending.source.id);
+        let undeliverable =
+            |reason| Decision::Undeliverable { reason: failure.unwrap_or(reason), is_deferred };
+        if pending.seq.is_some() {
+            if let Some(target) = full_shard_of_fan_out(core, routed) {
+                return Decision::WaitForShard(target);
             }
-            None if is_deferred => Err(Reason::TargetFull),
-            None => self.copies_after(&pending, count, is_overloaded),
-        };
-        let ticket = ticket.clone().unwrap_or_else(|| {
-            let origin =
-                seq.map_or(Origin::RefusedPublish, |seq| Origin::Queue(source.id, seq, transfer.exit()));
-            Ticket::with_sender(
-                &self.mailbox,
-                origin,
-                Some(Arc::clone(source)),
-                transfer.is_at_least_once(source) || is_deferred && seq.is_some(),
-            )
-        });
-        match transfer.failure().map_or(copies, Err) {
-            Ok(copies) => {
-                if self.log.is_group() {
-                    // Sending spends too, but a group sends only after its commit, which may be many rounds later.
-                    self.shared.resources.spend(disk_bytes);
-                }
-                ticket.split_target(count);
-                // Only a federation link has matched, which holds the message back.
-                if count == 0 {
-                    ticket.target_done();
-                }
-                // If the only target of a dead letter is gone, a retry may look for another. That would be wrong if
-                // other queues have the message, if it has a delay, or if a full queue passes it on.
-                if targets.len() != 1 || count > 1 || pending.ticket.is_some() {
-                    name_targets(
-                        &self.shared.topology(),
-                        &ticket,
-                        targets.iter().chain(transfer.delay_queues()),
-                    );
-                }
-                let key = seq.and_then(|seq| self.slots.get(&source.id)?.queue.commit_key(source.id, seq));
-                let of_dead_letters = Source::of_dead_letters(ticket.is_at_least_once());
-                let way = key.map_or(of_dead_letters, Source::HalfMessage);
-                transfer.add_to(&mut self.transfers, way, &targets, copies, Some(&ticket), now_ms);
-            }
-            Err(failure) if pending.ticket.is_some() => {
-                self.fail_refused(source, record.clone(), failure, ticket);
-            }
-            Err(failure) => {
-                if let Some(slot) = self.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
-                    slot.queue.count_undeliverable(failure);
-                }
-                let (description, message) = transfer.describe(&self.shared.clock, source, failure, now_ms);
-                self.transfers.undeliverable.add(
-                    &self.shared,
-                    source,
-                    &description,
-                    &message,
-                    ticket,
-                    now_ms,
-                );
-                if failure == Reason::NoRoute {
-                    // The targets are histories of exchanges, which also record messages that match no queue.
-                    transfer.add_to(&mut self.transfers, Source::DeadLetters, &targets, 0, None, now_ms);
-                }
+            match self.first_blocker(core, routed, now_ms) {
+                Some(_) if self.may_give_up(core, pending) => return undeliverable(Reason::SourceDeleted),
+                Some((target, blocker)) => return Decision::Wait(target, blocker),
+                None => {}
             }
         }
-        self.shared.statistics.count_deaths(*reason, 1);
-        if matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit) {
-            note_retries(&self.shared.failures, source, record, *reason);
+        match failure {
+            Some(reason) => undeliverable(reason),
+            None if is_deferred => undeliverable(Reason::TargetFull),
+            None => copies_after(core, pending, count, is_overloaded)
+                .map_or_else(undeliverable, |copies| Decision::Send { copies }),
         }
-        self.transfers.targets = targets;
+    }
+
+    /// Returns why a message cannot leave its queue now, and the target to which that applies.
+    fn first_blocker(&self, core: &Core, routed: &Routed<'_>, now_ms: u64) -> Option<(TargetQueue, Blocker)> {
+        let source = &routed.pending.source;
+        if let Some(blocker) = blocker_of_node(&core.shared, self.is_held, routed.disk_bytes, now_ms) {
+            return Some((source.target(), blocker));
+        }
+        routed
+            .queues()
+            .find_map(|target| Some((*target, blocker_of_target(&core.shared.queues, source, *target)?)))
+    }
+
+    /// Whether a blocked message becomes undeliverable instead of waiting, because its queue is being deleted.
+    ///
+    /// An undeliverable message needs disk space too. The whole backlog of a queue that an operator deletes to free the
+    /// disk would otherwise be written once more, and stop the node.
+    fn may_give_up(&self, core: &Core, pending: &PendingTransfer) -> bool {
+        self.closing.contains(&pending.source.id)
+            && core.shared.resources.disk_budget.has_room_for(pending.record.len() as u64)
+    }
+
+    /// Adds the message to the batches for its targets.
+    fn send_copies(&mut self, core: &Core, routed: Routed<'_>, copies: u32, now_ms: u64) {
+        let (pending, count) = (routed.pending, routed.queue_count());
+        if core.log.is_group() {
+            // Sending spends too, but a group sends only after its commit, which may be many rounds later.
+            core.shared.resources.spend(routed.disk_bytes);
+        }
+        let ticket = routed.ticket(&core.mailbox, false);
+        ticket.split_target(count);
+        // Only a federation link has matched, which holds the message back.
+        if count == 0 {
+            ticket.target_done();
+        }
+        // If the only target of a dead letter is gone, a retry may look for another. That would be wrong if
+        // other queues have the message, if it has a delay, or if a full queue passes it on.
+        if routed.targets.len() != 1 || count > 1 || pending.ticket.is_some() {
+            name_targets(&core.shared.topology(), &ticket, routed.queues());
+        }
+        let id = pending.source.id;
+        let key = pending.seq.and_then(|seq| core.slots.get(&id)?.queue.commit_key(id, seq));
+        let source =
+            key.map_or_else(|| Source::of_dead_letters(ticket.is_at_least_once()), Source::HalfMessage);
+        routed.transfer.add_to(&mut self.batches, source, routed.targets, copies, &ticket, now_ms);
+    }
+
+    /// Keeps a message as undeliverable, or returns a refused dead letter to its source.
+    fn set_aside(
+        &mut self,
+        core: &mut Core,
+        routed: &Routed<'_>,
+        reason: Reason,
+        is_deferred: bool,
+        now_ms: u64,
+    ) {
+        let PendingTransfer { source, record, seq, .. } = routed.pending;
+        let ticket = routed.ticket(&core.mailbox, is_deferred);
+        if routed.pending.ticket.is_some() {
+            return self.fail_refused(core, source, record.clone(), reason, ticket);
+        }
+        if let Some(slot) = core.slots.get_mut(&source.id).filter(|_| seq.is_none()) {
+            slot.queue.count_undeliverable(reason);
+        }
+        let (description, message) = routed.transfer.describe(&core.shared.clock, source, reason, now_ms);
+        self.undeliverable.add(&core.shared, source, &description, &message, ticket, now_ms);
     }
 
     /// Returns a message and all later ones to their queue until the target has capacity.
     ///
     /// The later ones may have targets with room, but must not pass this one: with the same routing key they go to the
     /// same queue, where dead letters keep the order in which they died.
-    fn return_to_queue(&mut self, message: PendingTransfer) {
+    fn return_to_queue(&mut self, core: &mut Core, message: &PendingTransfer) {
         let id = message.source.id;
-        let later = self.transfers.pending.take_back(id);
-        let messages = std::iter::once(message).chain(later);
+        let later = self.pending.take_back(id);
+        let messages = std::iter::once(message).chain(&later);
         let kept: Vec<_> = messages.filter_map(|message| Some((message.seq?, message.reason))).collect();
-        if let Some(slot) = self.slots.get_mut(&id) {
+        if let Some(slot) = core.slots.get_mut(&id) {
             slot.queue.postpone_dead_letters(&kept);
-            self.update_slot(id);
+            core.update_slot(self, id);
         }
-    }
-
-    /// Returns the number of copies of a message after its transfer to this number of queues, or the reason why it
-    /// is undeliverable.
-    ///
-    /// RabbitMQ only prevents that a copy returns to a queue. If many queues dead-letter to each other, the number
-    /// of copies then grows like a factorial. The first distribution to several queues is always allowed, and so are
-    /// transfers to one queue. Consumers limit the pace of rejections, so the count starts again there.
-    fn copies_after(
-        &self,
-        message: &PendingTransfer,
-        targets: usize,
-        is_overloaded: bool,
-    ) -> Result<u32, Reason> {
-        let before = match message.reason {
-            DeathReason::Rejected => 1,
-            DeathReason::Due | DeathReason::Committed => batch::copies(&message.record),
-            _ => batch::copies(&message.record).max(1),
-        };
-        let after = before.saturating_mul(u32::try_from(targets).unwrap_or(u32::MAX));
-        if targets > 1 && before > 1 && after > self.shared.config.limits.dead_letter_copies_max {
-            return Err(Reason::TooManyCopies);
-        }
-        if targets > 1 && is_overloaded && message.seq.is_none() {
-            return Err(Reason::TooManyCopies);
-        }
-        Ok(after)
-    }
-
-    /// For groups: sets whether further dead letters and due messages are left to the next leader.
-    pub(crate) fn hold_dead_letters(&mut self, is_held: bool) {
-        self.transfers.is_held = is_held;
-    }
-
-    /// For groups: sets the term of this leader and the end of its lease.
-    pub(crate) fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
-        self.transfers.lease = Some((leadership, until_ms));
     }
 
     /// Sends the batches whose causes are safe.
@@ -459,53 +481,106 @@ impl Shard {
     /// could dead-letter a message that the next one delivers. A single node sends dead letters at once, because a crash
     /// then only causes a second copy, which is marked. But it waits for the outcome of a half message: a crash would
     /// make it pending again after a consumer has got it, and its producer could still roll it back.
-    pub(super) fn send_transfers(&mut self, now_ms: u64) {
-        let Transfers { batches, uncommitted, lease, .. } = &mut self.transfers;
+    pub(super) fn send_batches(&mut self, core: &mut Core, now_ms: u64) {
+        let Self { batches, uncommitted, lease, .. } = self;
         if batches.is_empty() && uncommitted.is_empty() {
             return;
         }
-        let (mut ready, is_group) = (batches.take(), self.log.is_group());
+        let (mut ready, is_group) = (batches.take(), core.log.is_group());
         let waiting =
             ready.extract_if(.., |batch| is_group || matches!(batch.source(), Source::HalfMessage(_)));
-        uncommitted.extend(waiting.map(|batch| (self.log.last_index(), batch)));
+        uncommitted.extend(waiting.map(|batch| (core.log.last_index(), batch)));
         let leadership = lease.filter(|(_, until_ms)| now_ms < *until_ms).map(|(leadership, _)| leadership);
         if !is_group || leadership.is_some() {
-            ready.extend(take_up_to(uncommitted, self.log.synced_index()));
-            ready.iter_mut().for_each(|batch| batch.set_leadership(leadership));
+            ready.extend(take_up_to(uncommitted, core.log.synced_index()));
+            for batch in &mut ready {
+                batch.set_leadership(leadership);
+            }
         }
         if !uncommitted.is_empty() {
-            self.log.hurry();
+            core.log.hurry();
         }
-        ready.into_iter().for_each(|batch| self.send_transfer_batch(batch));
+        for batch in ready {
+            self.send_batch(core, batch);
+        }
     }
 
-    fn is_local_and_full(&self, target: TargetQueue) -> bool {
-        self.shared.queues.local().get(usize::from(target.shard)).is_some_and(|shard| !shard.has_capacity())
-    }
-
-    fn send_transfer_batch(&mut self, batch: TransferBatch) {
-        if self.is_local_and_full(batch.target()) {
-            batch
-                .source_queues()
-                .for_each(|(id, bytes)| self.note_sent_while_full(id, batch.target(), bytes));
+    fn send_batch(&mut self, core: &mut Core, batch: TransferBatch) {
+        if is_local_and_full(core, batch.target()) {
+            for (id, bytes) in batch.source_queues() {
+                self.note_sent_while_full(core, id, batch.target(), bytes);
+            }
         }
         sometimes!("dead letters or due messages leave their queue");
-        batch.send(&self.shared.queues);
+        batch.send(&core.shared.queues);
     }
 
     /// Notes bytes sent to a full shard. A source that exceeds its allowance keeps its next dead letters.
-    fn note_sent_while_full(&mut self, id: QueueId, target: TargetQueue, bytes: usize) {
+    fn note_sent_while_full(&mut self, core: &mut Core, id: QueueId, target: TargetQueue, bytes: usize) {
         // Messages rejected by a queue of this shard may come from another shard.
-        let Some(slot) = self.slots.get_mut(&id) else { return };
-        let sent = self.transfers.sent_while_full.entry(id).or_insert(SentWhileFull { target, bytes: 0 });
-        self.transfers.blockers.note(Some(Blocker::FullMailbox(target.shard)));
+        let Some(slot) = core.slots.get_mut(&id) else { return };
+        let sent = self.sent_while_full.entry(id).or_insert(SentWhileFull { target, bytes: 0 });
+        self.blockers.note(Some(Blocker::FullMailbox(target.shard)));
         sent.target = target;
         sent.bytes += bytes;
         if sent.bytes >= WHOLE_ALLOWANCE_BYTES {
             slot.queue.pause_dead_letters();
-            self.update_slot(id);
+            core.update_slot(self, id);
         }
     }
+}
+
+/// Returns a target in a full shard of this node, if the message has many targets.
+///
+/// The allowance of each source is too much for wide fan-outs. With 8,000 queues that dead-letter to all of them, one
+/// message would put 64 million copies into the mailboxes, and the publishes of all vhosts behind them.
+fn full_shard_of_fan_out(core: &Core, routed: &Routed<'_>) -> Option<TargetQueue> {
+    if routed.queue_count() <= TARGETS_WHILE_FULL_MAX {
+        return None;
+    }
+    routed.targets.iter().copied().find(|target| is_local_and_full(core, *target))
+}
+
+/// Ends a message whose dead-letter exchange a policy has removed since the message died.
+fn end_without_exchange(core: &Core, pending: &PendingTransfer) {
+    let PendingTransfer { source, reason, record, seq, ticket } = pending;
+    if let Some(seq) = seq {
+        let command = QueueCommand::DeadLettered(vec![*seq], reason.exit());
+        core.mailbox.push(ShardInput::Command(source.id, command));
+    } else if let Some(ticket) = ticket {
+        Arc::clone(ticket).refuse(source.id, record.clone());
+    }
+}
+
+/// Returns the number of copies of a message after its transfer to this number of queues, or the reason why it
+/// is undeliverable.
+///
+/// RabbitMQ only prevents that a copy returns to a queue. If many queues dead-letter to each other, the number
+/// of copies then grows like a factorial. The first distribution to several queues is always allowed, and so are
+/// transfers to one queue. Consumers limit the pace of rejections, so the count starts again there.
+fn copies_after(
+    core: &Core,
+    message: &PendingTransfer,
+    targets: usize,
+    is_overloaded: bool,
+) -> Result<u32, Reason> {
+    let before = match message.reason {
+        DeathReason::Rejected => 1,
+        DeathReason::Due | DeathReason::Committed => batch::copies(&message.record),
+        _ => batch::copies(&message.record).max(1),
+    };
+    let after = before.saturating_mul(u32::try_from(targets).unwrap_or(u32::MAX));
+    if targets > 1 && before > 1 && after > core.shared.config.limits.dead_letter_copies_max {
+        return Err(Reason::TooManyCopies);
+    }
+    if targets > 1 && is_overloaded && message.seq.is_none() {
+        return Err(Reason::TooManyCopies);
+    }
+    Ok(after)
+}
+
+fn is_local_and_full(core: &Core, target: TargetQueue) -> bool {
+    core.shared.queues.local().get(usize::from(target.shard)).is_some_and(|shard| !shard.has_capacity())
 }
 
 fn name_targets<'a>(topology: &Topology, ticket: &Ticket, targets: impl Iterator<Item = &'a TargetQueue>) {

@@ -9,11 +9,14 @@
 use std::sync::Arc;
 
 use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{Queue, QueueCommand};
+use warren_core::broker::queue::Queue;
+use warren_core::debug_unreachable;
 
+use super::Slot;
+use super::core::Core;
+use super::dead_letters::Transfers;
 use super::inputs::bytes_on_disk;
 use super::log::ShardLog;
-use super::{Shard, Slot};
 use crate::base::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::base::requests::{
     ConsumeError, DeleteCondition, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
@@ -32,6 +35,25 @@ const COMMITS_TIMEOUT_MS: u64 = 1000;
 pub(super) struct WaitingDeletions(Vec<(QueueId, DeleteCondition, ReplyTo, u64)>);
 
 impl WaitingDeletions {
+    pub(super) fn add(&mut self, id: QueueId, condition: DeleteCondition, reply_to: ReplyTo, now_ms: u64) {
+        self.0.push((id, condition, reply_to, now_ms));
+    }
+
+    /// Refuses the requests that have waited too long, and returns those that need not wait any more.
+    pub(super) fn take_ready(&mut self, core: &Core, now_ms: u64) -> Vec<ShardInput> {
+        let mut ready = Vec::new();
+        for (id, condition, reply_to, since_ms) in std::mem::take(&mut self.0) {
+            if now_ms >= since_ms + COMMITS_TIMEOUT_MS {
+                reply_to.respond(QueueResponse::Delete(Err(DeleteError::InUse)));
+            } else if has_pending_commits(core, id) {
+                self.add(id, condition, reply_to, since_ms);
+            } else {
+                ready.push(ShardInput::Request(id, QueueRequest::Delete(condition), reply_to));
+            }
+        }
+        ready
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -65,140 +87,93 @@ pub(super) fn answer_for_closed_queue(
     None
 }
 
-impl Shard {
-    /// Deletes or closes a queue if it fulfils the condition, and responds with its number of ready messages.
-    pub(super) fn delete(&mut self, id: QueueId, condition: DeleteCondition, reply_to: ReplyTo, now_ms: u64) {
-        let result = self.check_delete(id, condition);
-        let is_still_declared = condition.only_closes || !matches!(reply_to, ReplyTo::None);
-        if result.is_ok() && is_still_declared && self.has_pending_commits(id) {
-            return self.commits.deletions.0.push((id, condition, reply_to, now_ms));
-        }
-        if let Some(slot) = self.slots.get(&id).filter(|slot| result.is_ok() && slot.takes_commands()) {
-            // Without a requester, the declaration has gone first: with the queue's connection, or with its node.
-            let is_temporary = !slot.entry.survives_restart();
-            if condition.is_automatic || is_temporary && matches!(reply_to, ReplyTo::None) {
-                slot.log_dropped_messages();
-            }
-        }
-        if result.is_ok() && condition.only_closes {
-            if self.apply(id, QueueCommand::Close, now_ms) {
-                self.note_closed(id);
-            }
-            // A queue that opened again after a crash could confirm messages while its deletion is being committed.
-            return self.log.respond_when_synced(reply_to, QueueResponse::Delete(result));
-        }
-        if result.is_ok() {
-            self.remove(id);
-        }
-        reply_to.respond(QueueResponse::Delete(result));
-    }
+pub(super) fn has_pending_commits(core: &Core, id: QueueId) -> bool {
+    core.slots.get(&id).is_some_and(|slot| slot.takes_commands() && slot.queue.pending_commits() > 0)
+}
 
-    fn has_pending_commits(&self, id: QueueId) -> bool {
-        self.slots.get(&id).is_some_and(|slot| slot.takes_commands() && slot.queue.pending_commits() > 0)
-    }
+/// Lets a queue whose store is closed take no more commands, and has this node finish its deletion.
+///
+/// The deletion must wait until the closing is durable. Suppose that a leader closes a queue for `if-empty`, and is
+/// replaced before the commit. The next leader has the queue open, confirms a message, and refuses the repeated
+/// request. If the former leader's node still asked for a deletion, it would find the queue unused and delete it.
+pub(super) fn note_closed(core: &mut Core, transfers: &Transfers, id: QueueId) {
+    let Some(slot) = core.slots.get_mut(&id) else {
+        return debug_unreachable!("the queue has just been closed or inserted");
+    };
+    slot.is_closed = true;
+    core.awaited_counts.note_change(id);
+    let metadata = Arc::clone(&core.shared.metadata);
+    core.log.when_synced(move || metadata.push(MetadataInput::QueueClosed(id)));
+    core.update_slot(transfers, id);
+}
 
-    pub(super) fn continue_deletions(&mut self, now_ms: u64) {
-        for (id, condition, reply_to, since_ms) in std::mem::take(&mut self.commits.deletions.0) {
-            if now_ms >= since_ms + COMMITS_TIMEOUT_MS {
-                reply_to.respond(QueueResponse::Delete(Err(DeleteError::InUse)));
-            } else if self.has_pending_commits(id) {
-                self.commits.deletions.0.push((id, condition, reply_to, since_ms));
-            } else {
-                self.handle_input(ShardInput::Request(id, QueueRequest::Delete(condition), reply_to), now_ms);
-            }
+/// Checks whether a queue may be deleted. Returns the number of ready messages.
+pub(super) fn check(core: &Core, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
+    let Some(slot) = core.slots.get(&id).filter(|slot| !slot.queue.is_broken()) else { return Ok(0) };
+    let counts = slot.queue.counts();
+    // As in RabbitMQ, the conditions do not apply to streams.
+    if slot.is_closed || slot.entry.settings.is_stream() {
+        return Ok(counts.ready);
+    }
+    let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
+    // The queue may have asked for this deletion before it got the dead letters that it waits for now.
+    let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
+    // The consumers of a queue that is being migrated have only moved to its successor, which needs its messages.
+    if condition.only_closes && core.shared.topology().successor_of(id).is_some() {
+        return Err(DeleteError::Migrating);
+    }
+    if was_used || condition.if_unused && is_in_use {
+        return Err(DeleteError::InUse);
+    }
+    let keeps_leftovers = condition.is_automatic && slot.queue.keeps_leftovers();
+    let has_messages = counts.ready + counts.delayed + counts.dead_lettering > 0;
+    // The predecessor's messages would go with the queue.
+    let expects_more = slot.entry.awaits_older_messages();
+    if condition.if_empty && has_messages || keeps_leftovers && (has_messages || expects_more) {
+        return Err(DeleteError::NotEmpty);
+    }
+    // The predecessor may still have messages.
+    if condition.if_empty && expects_more {
+        return Err(DeleteError::Migrating);
+    }
+    Ok(counts.ready)
+}
+
+pub(super) fn remove(core: &mut Core, transfers: &mut Transfers, id: QueueId) {
+    core.shared.stopped_parts.remove_queue(id);
+    // A deletion may be repeated.
+    let Some(mut slot) = core.slots.remove(&id) else { return };
+    core.awaited_counts.note_change(id);
+    core.memory.queues.remove(id, &slot.queue);
+    core.totals.remove(&slot);
+    if slot.queue.is_broken() {
+        slot.queue = TrackedQueue::new(Queue::default());
+    }
+    slot.retain_counts(&core.shared.statistics, true);
+    core.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
+    clean_up_deleted(core, transfers, id, *slot);
+}
+
+fn clean_up_deleted(core: &mut Core, transfers: &mut Transfers, id: QueueId, slot: Slot) {
+    if let Some(tick_at_ms) = slot.tick_at_ms {
+        core.timers.remove(&(tick_at_ms, id));
+    }
+    if slot.is_full {
+        core.shared.resources.full_queues.set_full(id, false);
+    }
+    core.cold.count_deleted(bytes_on_disk(&slot));
+    core.message_ids.queue_changed(slot.id_bytes, 0);
+    if slot.is_stored {
+        core.cold.delete_queue(id);
+    }
+    transfers.forget(core, &slot);
+    for consumer in slot.queue.consumer_ids() {
+        if let Some(client) = core.consumers.remove(&consumer) {
+            client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
         }
     }
-
-    /// Lets a queue whose store is closed take no more commands, and has this node finish its deletion.
-    ///
-    /// The deletion must wait until the closing is durable. Suppose that a leader closes a queue for `if-empty`, and is
-    /// replaced before the commit. The next leader has the queue open, confirms a message, and refuses the repeated
-    /// request. If the former leader's node still asked for a deletion, it would find the queue unused and delete it.
-    pub(super) fn note_closed(&mut self, id: QueueId) {
-        let Some(slot) = self.slots.get_mut(&id) else { return };
-        slot.is_closed = true;
-        self.requesters.counts.note_change(id);
-        let metadata = Arc::clone(&self.shared.metadata);
-        self.log.when_synced(move || metadata.push(MetadataInput::QueueClosed(id)));
-        self.update_slot(id);
-    }
-
-    /// Whether a queue is gone or closed. One that has stopped while it was created or deleted has no slot either, so only
-    /// the list of stopped parts knows it.
-    #[inline]
-    pub(super) fn is_deleted(&self, id: QueueId) -> bool {
-        self.slots
-            .get(&id)
-            .map_or_else(|| self.shared.stopped_parts.queue(id).is_none(), |slot| slot.is_closed)
-    }
-
-    /// Checks whether a queue may be deleted. Returns the number of ready messages.
-    fn check_delete(&self, id: QueueId, condition: DeleteCondition) -> Result<u64, DeleteError> {
-        let Some(slot) = self.slots.get(&id).filter(|slot| !slot.queue.is_broken()) else { return Ok(0) };
-        let counts = slot.queue.counts();
-        // As in RabbitMQ, the conditions do not apply to streams.
-        if slot.is_closed || slot.entry.settings.is_stream() {
-            return Ok(counts.ready);
-        }
-        let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
-        // The queue may have asked for this deletion before it got the dead letters that it waits for now.
-        let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
-        // The consumers of a queue that is being migrated have only moved to its successor, which needs its messages.
-        if condition.only_closes && self.shared.topology().successor_of(id).is_some() {
-            return Err(DeleteError::Migrating);
-        }
-        if was_used || condition.if_unused && is_in_use {
-            return Err(DeleteError::InUse);
-        }
-        let keeps_leftovers = condition.is_automatic && slot.queue.keeps_leftovers();
-        let has_messages = counts.ready + counts.delayed + counts.dead_lettering > 0;
-        // The predecessor's messages would go with the queue.
-        let expects_more = slot.entry.awaits_older_messages();
-        if condition.if_empty && has_messages || keeps_leftovers && (has_messages || expects_more) {
-            return Err(DeleteError::NotEmpty);
-        }
-        // The predecessor may still have messages.
-        if condition.if_empty && expects_more {
-            return Err(DeleteError::Migrating);
-        }
-        Ok(counts.ready)
-    }
-
-    fn remove(&mut self, id: QueueId) {
-        self.shared.stopped_parts.remove_queue(id);
-        let Some(mut slot) = self.slots.remove(&id) else { return };
-        self.requesters.counts.note_change(id);
-        self.memory.queues.remove(id, &slot.queue);
-        self.totals.remove(&slot);
-        if slot.queue.is_broken() {
-            slot.queue = TrackedQueue::new(Queue::default());
-        }
-        slot.retain_counts(&self.shared.statistics, true);
-        self.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
-        self.clean_up_deleted(id, *slot);
-    }
-
-    fn clean_up_deleted(&mut self, id: QueueId, slot: Slot) {
-        if let Some(tick_at_ms) = slot.tick_at_ms {
-            self.timers.remove(&(tick_at_ms, id));
-        }
-        if slot.is_full {
-            self.shared.resources.full_queues.set_full(id, false);
-        }
-        self.cold.count_deleted(bytes_on_disk(&slot));
-        self.message_ids.queue_changed(slot.id_bytes, 0);
-        if slot.is_stored {
-            self.cold.delete_queue(id);
-        }
-        self.forget_transfers(&slot);
-        for consumer in slot.queue.consumer_ids() {
-            if let Some(client) = self.consumers.remove(&consumer) {
-                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
-            }
-        }
-        for reply_to in slot.pending_gets {
-            reply_to.respond(QueueResponse::Get(None));
-        }
+    for reply_to in slot.pending_gets {
+        reply_to.respond(QueueResponse::Get(None));
     }
 }
 

@@ -1,13 +1,9 @@
 //! Messages that wait in an exchange: executes cancellations, commits and rollbacks, confirms commits when the target queues
 //! have their messages, and sends checks.
 
-use super::Shard;
-use super::effects::Applied;
-use crate::base::refused_publishes::RefusalReason;
 use warren_core::broker::batch::{Message, Role};
 use warren_core::broker::ids::{QueueId, TargetQueue};
 use warren_core::broker::maps::Map;
-use warren_core::broker::named::{Action, Refusal};
 use warren_core::broker::{batch, named};
 
 use super::blockers::Blocker;
@@ -57,48 +53,6 @@ impl CommitConfirms {
             seqs.is_empty()
         });
         transferred.for_each(|(.., log_index, reply_to)| log.confirm_at(log_index, reply_to));
-    }
-}
-
-impl Shard {
-    /// Executes a request, and confirms it when its result is durable and a committed message has reached its targets.
-    #[inline(never)]
-    pub(super) fn change_waiting(
-        &mut self,
-        id: QueueId,
-        request: &named::Request,
-        reply_to: ReplyTo,
-        now_ms: u64,
-    ) {
-        let mut applied = Applied::default();
-        let result = self.run_on_queue(id, Some(&mut applied), now_ms, |queue, effects| {
-            queue.change_waiting(request, now_ms, effects)
-        });
-        match result {
-            Some(Ok(())) => {}
-            Some(Err(Refusal::Failed(failure))) if request.is_mandatory => reply_to.report_failure(failure),
-            Some(Err(Refusal::Failed(failure))) if failure.is_confirmed() => {}
-            Some(Err(_)) => {
-                self.count_rejected(id, 1, false);
-                return self.log.reject(reply_to);
-            }
-            // The messages were deleted with their exchange.
-            None if request.action == Action::Cancel && !request.is_mandatory && self.is_deleted(id) => {}
-            None => {
-                self.shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, 1);
-                return self.log.reject(reply_to);
-            }
-        }
-        let index = self.log.last_index();
-        // In a group, an outcome is replicated while its half message may still be read from disk.
-        if matches!(reply_to, ReplyTo::Tickets(_)) || self.log.is_group() && !applied.committed.is_empty() {
-            self.log.hurry_up_to(index);
-        }
-        if applied.committed.is_empty() {
-            self.log.confirm_at(Some(index), reply_to);
-        } else {
-            self.commits.confirms.hold(id, applied.committed, Some(index), reply_to);
-        }
     }
 }
 

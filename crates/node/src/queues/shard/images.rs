@@ -6,35 +6,21 @@ use warren_core::broker::queue::QueueImage;
 use warren_core::broker::topology::QueueEntry;
 use warren_storage::SnapshotScope;
 
-use super::Shard;
+use super::core::Core;
 use crate::base::containment::QueueStop;
-use crate::base::hold::{Held, ImageRequest, KeptChunks, ShardImage};
+use crate::base::hold::{ImageRequest, KeptChunks, ShardImage};
 use crate::queues::cold::ColdLink;
 
-impl Shard {
-    /// Takes an image between two rounds, and handles no input until the hold ends.
-    #[expect(clippy::needless_pass_by_ref_mut, reason = "a future with a shared reference would not be Send")]
-    pub(super) async fn pause_for_image(&mut self, request: ImageRequest) {
-        self.send_image(request, None);
-        self.shared.hold.pass(Held::Requests).await;
-    }
-
-    /// For groups, which must keep running their rounds.
-    pub(crate) fn holds_requests(&self) -> bool {
-        self.shared.hold.holds(Held::Requests)
-    }
-
-    pub(crate) fn send_image(&self, ImageRequest { excluded, reply }: ImageRequest, term: Option<u64>) {
-        // After a panic the queue's memory may lack messages that only a restart finds again.
-        let is_intact = |id| self.shared.stopped_parts.queue(id) != Some(QueueStop::Broken);
-        let wanted = self.slots.values().filter(|slot| {
-            !excluded.contains(&slot.entry.id) && !slot.queue.is_broken() && is_intact(slot.entry.id)
-        });
-        let queues: Vec<_> = wanted.map(|slot| (Arc::clone(&slot.entry), slot.queue.image())).collect();
-        let chunks = self.cold.keep_chunks(&queues);
-        // The backup may have stopped waiting.
-        let _ = reply.send(ShardImage { term, queues, chunks });
-    }
+pub(super) fn send(core: &Core, ImageRequest { excluded, reply }: ImageRequest, term: Option<u64>) {
+    // After a panic the queue's memory may lack messages that only a restart finds again.
+    let is_intact = |id| core.shared.stopped_parts.queue(id) != Some(QueueStop::Broken);
+    let wanted = core.slots.values().filter(|slot| {
+        !excluded.contains(&slot.entry.id) && !slot.queue.is_broken() && is_intact(slot.entry.id)
+    });
+    let queues: Vec<_> = wanted.map(|slot| (Arc::clone(&slot.entry), slot.queue.image())).collect();
+    let chunks = core.cold.keep_chunks(&queues);
+    // The backup may have stopped waiting.
+    let _ = reply.send(ShardImage { term, queues, chunks });
 }
 
 impl ColdLink {

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ChunkWrite, DueMessages, Queue, QueueCommand};
 use warren_core::broker::topology::QueueEntry;
+use warren_core::debug_unreachable;
 
 use super::Shard;
 use super::inputs::send_reply;
@@ -140,27 +141,28 @@ impl Shard {
     /// The last step of a round: checkpoints, the memory limit, and writes to the cold store.
     #[inline]
     pub(super) fn manage_memory(&mut self, now_ms: u64) {
-        if self.memory.checkpoint.is_some() {
+        if self.core.memory.checkpoint.is_some() {
             self.work_on_checkpoint();
         }
-        if self.memory.queues.check(now_ms) {
-            let idle = self.memory.queues.sweep(&mut self.slots, now_ms);
+        if self.core.memory.queues.check(now_ms) {
+            let idle = self.core.memory.queues.sweep(&mut self.core.slots, now_ms);
             self.store_spilled(idle);
         }
-        let wait_for_memory = if self.memory.queues.is_over_limit() {
+        let wait_for_memory = if self.core.memory.queues.is_over_limit() {
             self.spill(now_ms)
         } else {
-            self.memory.largest_batch_bytes = 0;
-            self.memory.consumer_speed.reset(now_ms);
+            self.core.memory.largest_batch_bytes = 0;
+            self.core.memory.consumer_speed.reset(now_ms);
             false
         };
-        let wait_for_log = self.log.unsynced_bytes() + self.commits.held_back_bytes() > UNSYNCED_BYTES_MAX;
-        self.mailbox.set_paused(wait_for_memory || wait_for_log);
-        if !self.memory.chunks_to_delete.is_empty() {
+        let wait_for_log =
+            self.core.log.unsynced_bytes() + self.commits.held_back_bytes() > UNSYNCED_BYTES_MAX;
+        self.core.mailbox.set_paused(wait_for_memory || wait_for_log);
+        if !self.core.memory.chunks_to_delete.is_empty() {
             self.delete_settled_chunks();
         }
-        self.cold.count_deleted(self.memory.queues.take_garbage_bytes());
-        if self.cold.has_writes() {
+        self.core.cold.count_deleted(self.core.memory.queues.take_garbage_bytes());
+        if self.core.cold.has_writes() {
             self.send_cold_writes();
         }
     }
@@ -169,13 +171,13 @@ impl Shard {
     /// catch up. Otherwise the coldest messages are spilled, and publishers pause only if the disk cannot keep up.
     #[inline(never)]
     fn spill(&mut self, now_ms: u64) -> bool {
-        let memory = &mut self.memory;
+        let memory = &mut self.core.memory;
         if memory.consumer_speed.is_worth_waiting(now_ms, memory.queues.hot_bytes()) {
             return true;
         }
-        let spilled = memory.queues.spill(&mut self.slots, QueueMemory::pressure, now_ms);
+        let spilled = memory.queues.spill(&mut self.core.slots, QueueMemory::pressure, now_ms);
         self.store_spilled(spilled);
-        let memory = &self.memory;
+        let memory = &self.core.memory;
         // Memory that cannot be spilled must not pause publishers indefinitely.
         let expected_bytes = memory.queues.hot_bytes().saturating_add(memory.largest_batch_bytes);
         expected_bytes > memory.hard_limit_bytes() && memory.queues.spilling_chunks() > 0
@@ -186,57 +188,61 @@ impl Shard {
             if !chunks.is_empty() {
                 self.store_chunks(id, chunks);
             }
-            self.update_slot(id);
+            self.core.update_slot(&self.transfers, id);
         }
     }
 
     fn store_chunks(&mut self, id: QueueId, chunks: Vec<ChunkWrite>) {
-        if let Some(slot) = self.slots.get(&id).filter(|slot| !slot.entry.survives_restart()) {
+        if let Some(slot) = self.core.slots.get(&id).filter(|slot| !slot.entry.survives_restart()) {
             // The row lets a restart find and delete the chunks of a transient queue.
-            self.cold.batch().put_queue(id.0, &slot.queue.row());
+            self.core.cold.batch().put_queue(id.0, &slot.queue.row());
         }
-        self.cold.store_spilled(id, chunks);
+        self.core.cold.store_spilled(id, chunks);
         self.mark_as_stored(id);
     }
 
     /// Notes that the next writes to the cold store contain a part of this queue.
     fn mark_as_stored(&mut self, id: QueueId) {
-        let Some(slot) = self.slots.get_mut(&id) else { return };
+        let Some(slot) = self.core.slots.get_mut(&id) else {
+            return debug_unreachable!("the queue has just been written");
+        };
         slot.is_stored = true;
         if slot.queue.chunks_wait_for_log() {
-            self.memory.features_index = self.log.last_index();
+            self.core.memory.features_index = self.core.log.last_index();
         }
     }
 
     pub(super) fn chunk_stored(&mut self, id: QueueId, first: u64, is_spilled: bool, now_ms: u64) {
-        self.memory.queues.chunk_stored(&mut self.slots, id, first, is_spilled, now_ms);
-        self.update_slot(id);
+        self.core.memory.queues.chunk_stored(&mut self.core.slots, id, first, is_spilled, now_ms);
+        self.core.update_slot(&self.transfers, id);
         self.stop_panicked_queues();
     }
 
     pub(super) fn chunk_loaded(&mut self, id: QueueId, first: u64, chunk: Option<Bytes>, now_ms: u64) {
-        self.cold.end_load();
+        self.core.cold.end_load();
         let Some(chunk) = chunk else { return self.chunk_lost(id, first, now_ms) };
-        if let Some(slot) = self.slots.get_mut(&id) {
-            self.memory.queues.add_reader(&mut slot.queue);
+        if let Some(slot) = self.core.slots.get_mut(&id) {
+            self.core.memory.queues.add_reader(&mut slot.queue);
         }
         self.apply(id, QueueCommand::ChunkLoaded(first, chunk), now_ms);
         // A chunk with a correct checksum may still not fit its descriptor. Its queue must not stop in silence.
-        if let Some(slot) = self.slots.get(&id).filter(|slot| slot.queue.is_chunk_lost(first)) {
+        if let Some(slot) = self.core.slots.get(&id).filter(|slot| slot.queue.is_chunk_lost(first)) {
             self.report_unreadable(&slot.entry, first);
         }
     }
 
     pub(super) fn due_messages_loaded(&mut self, id: QueueId, messages: Box<DueMessages>, now_ms: u64) {
-        self.cold.end_load();
-        messages.lost_chunks.iter().for_each(|first| self.chunk_lost(id, *first, now_ms));
+        self.core.cold.end_load();
+        for first in &messages.lost_chunks {
+            self.chunk_lost(id, *first, now_ms);
+        }
         self.apply(id, QueueCommand::DueMessagesLoaded(messages), now_ms);
     }
 
     fn chunk_lost(&mut self, id: QueueId, first: u64, now_ms: u64) {
         // Otherwise the chunk was purged or deleted while it was being read.
         if let Some(slot) =
-            self.slots.get(&id).filter(|slot| !slot.is_stopped && slot.queue.needs_chunk(first))
+            self.core.slots.get(&id).filter(|slot| !slot.is_stopped && slot.queue.needs_chunk(first))
         {
             self.report_unreadable(&slot.entry, first);
             self.apply(id, QueueCommand::ChunkLost(first), now_ms);
@@ -244,7 +250,7 @@ impl Shard {
     }
 
     fn report_unreadable(&self, entry: &QueueEntry, first: u64) {
-        if !self.shared.cluster.as_ref().is_some_and(|cluster| cluster.report_unreadable(entry)) {
+        if !self.core.shared.cluster.as_ref().is_some_and(|cluster| cluster.report_unreadable(entry)) {
             tracing::error!(
                 vhost = &*entry.vhost,
                 queue = &*entry.name,
@@ -261,17 +267,23 @@ impl Shard {
     /// A chunk must outlive the record that settles its last message, because that record can still be lost. It may also
     /// contain the message's replacement, or belong to a Raft entry that the next leader discards. The message would be
     /// back in the queue then, and its only copy gone.
-    pub(super) fn delete_settled_chunks(&mut self) {
-        if self.memory.chunks_to_delete.front().is_none_or(|(index, ..)| *index > self.log.synced_index()) {
+    fn delete_settled_chunks(&mut self) {
+        if self
+            .core
+            .memory
+            .chunks_to_delete
+            .front()
+            .is_none_or(|(index, ..)| *index > self.core.log.synced_index())
+        {
             return;
         }
         // Writes that wait for the log do not affect these chunks. If the deletions waited for them, the chunks
         // would still exist when a checkpoint releases the log records that settle them.
         self.send_cold_writes();
-        for (id, first) in take_up_to(&mut self.memory.chunks_to_delete, self.log.synced_index()) {
-            self.cold.delete_chunk(id, first);
+        for (id, first) in take_up_to(&mut self.core.memory.chunks_to_delete, self.core.log.synced_index()) {
+            self.core.cold.delete_chunk(id, first);
         }
-        self.cold.send();
+        self.core.cold.send();
     }
 
     /// Sends the writes to the cold store that need not wait for the log.
@@ -279,47 +291,63 @@ impl Shard {
     /// In a group, all writes wait until the records before them are committed. The cold store cannot be rolled back,
     /// so a chunk with an entry that the next leader discards would make this replica differ from the others for good.
     /// On a single node, only the chunks of queues with tables wait, see [`Queue::chunks_wait_for_log`].
-    pub(super) fn send_cold_writes(&mut self) {
-        let index = if self.log.is_group() { self.log.last_index() } else { self.memory.features_index };
-        if self.cold.hold_until_committed(index) {
-            self.log.hurry_up_to(index);
+    fn send_cold_writes(&mut self) {
+        let index = if self.core.log.is_group() {
+            self.core.log.last_index()
+        } else {
+            self.core.memory.features_index
+        };
+        if self.core.cold.hold_until_committed(index) {
+            self.core.log.hurry_up_to(index);
         }
-        self.cold.send_committed(self.log.synced_index());
+        self.core.cold.send_committed(self.core.log.synced_index());
     }
 
     pub(super) fn begin_checkpoint(&mut self, reply: oneshot::Sender<u64>) {
-        let writer = CheckpointWriter::new(&self.slots);
-        let index = self.log.last_index();
-        self.memory.checkpoint = Some(Checkpoint { index, safe_index: index, writer, reply });
+        let writer = CheckpointWriter::new(&self.core.slots);
+        let index = self.core.log.last_index();
+        self.core.memory.checkpoint = Some(Checkpoint { index, safe_index: index, writer, reply });
     }
 
     /// Writes one round of the checkpoint.
     #[inline(never)]
-    pub(super) fn work_on_checkpoint(&mut self) {
-        let Some(mut checkpoint) = self.memory.checkpoint.take() else { return };
+    fn work_on_checkpoint(&mut self) {
+        let Some(mut checkpoint) = self.core.memory.checkpoint.take() else { return };
         if !checkpoint.writer.is_complete() {
             let written = checkpoint.writer.write_round(
-                &mut self.slots,
+                &mut self.core.slots,
                 |slot| slot.entry.survives_restart() || slot.is_stored,
                 Queue::row,
-                &mut self.cold,
+                &mut self.core.cold,
             );
             for id in written {
                 self.mark_as_stored(id);
-                self.update_slot(id);
+                self.core.update_slot(&self.transfers, id);
             }
             // The checkpoint task must know them when it gets the reply.
             self.stop_panicked_queues();
-            checkpoint.safe_index = self.log.last_index();
+            checkpoint.safe_index = self.core.log.last_index();
         }
-        self.log.hurry_up_to(checkpoint.safe_index);
-        if checkpoint.writer.is_complete() && self.log.synced_index() >= checkpoint.safe_index {
+        self.core.log.hurry_up_to(checkpoint.safe_index);
+        if checkpoint.writer.is_complete() && self.core.log.synced_index() >= checkpoint.safe_index {
             // The reply lets the log drop its old records, among them settlements. A chunk that still existed then
             // would bring its acknowledged messages back at the next restart, so the deletions go first.
             self.delete_settled_chunks();
             self.send_cold_writes();
             return send_reply(checkpoint.reply, checkpoint.index);
         }
-        self.memory.checkpoint = Some(checkpoint);
+        self.core.memory.checkpoint = Some(checkpoint);
+    }
+
+    #[inline(never)]
+    pub(super) fn limit_message_ids(&mut self, now_ms: u64) {
+        let limit_bytes = self.core.shared.config.memory.message_ids_bytes;
+        for (id, bytes_max) in self.core.message_ids.limits(
+            limit_bytes,
+            self.core.shared.share_of(limit_bytes),
+            &self.core.slots,
+        ) {
+            self.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
+        }
     }
 }

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
-use warren_core::broker::queue::QueueCommand;
 
-use super::{Shard, Slot};
+use super::Slot;
 
 /// Memory for the message IDs of a shard, which is part of the node's total.
 pub(super) struct MessageIdAccount {
@@ -35,7 +34,7 @@ impl MessageIdAccount {
     /// If the node has too many message IDs, the queues with most of them forget the oldest. A shard always keeps
     /// its share of the limit, so that others cannot take it. The total is therefore less than twice the limit.
     /// Returns these queues and the bytes that each may keep.
-    fn limits(
+    pub(super) fn limits(
         &mut self,
         limit_bytes: usize,
         share_bytes: usize,
@@ -68,18 +67,6 @@ impl MessageIdAccount {
             bytes_left -= bytes.min(&bytes_max);
         }
         limits
-    }
-}
-
-impl Shard {
-    #[inline(never)]
-    pub(super) fn limit_message_ids(&mut self, now_ms: u64) {
-        let limit_bytes = self.shared.config.memory.message_ids_bytes;
-        for (id, bytes_max) in
-            self.message_ids.limits(limit_bytes, self.shared.share_of(limit_bytes), &self.slots)
-        {
-            self.apply(id, QueueCommand::ForgetIds(bytes_max), now_ms);
-        }
     }
 }
 

@@ -5,6 +5,10 @@
 //! leave at the end of the round, so that one sync serves all of them. The leader of a Raft group runs the same code;
 //! only its log is replicated.
 //!
+//! A [`Shard`] consists of a `Core` with the queues, of `Transfers` and of `Commits`. Only the shard itself gives commands
+//! to a queue; its parts return what they need. Its methods are here (rounds), in `inputs` (requests) and in `memory`.
+//!
+//! - `core`: the queues, their log and their timers
 //! - `inputs`: requests to the shard
 //! - `options`: the options of a queue that follow from its declaration
 //! - `effects`: effects that queues request
@@ -32,6 +36,7 @@ mod awaited_counts;
 mod blockers;
 mod charges;
 mod commits;
+mod core;
 mod dead_letters;
 mod deletion;
 mod effects;
@@ -59,26 +64,27 @@ mod undeliverable;
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::vec::Drain;
 
 use tokio::sync::oneshot;
 use warren_core::broker::arguments::QueueType;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ConsumerId, Effect, Queue, QueueCommand};
+use warren_core::broker::queue::{Effect, Queue, QueueCommand};
 use warren_core::broker::report_timer::ReportTimer;
 use warren_core::broker::role::QueueRole;
 use warren_core::broker::topology::QueueEntry;
 
+use self::core::{Core, Slot};
 pub(crate) use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
 use crate::base::containment::{contain, planted_panic};
-use crate::base::hold::ImageRequest;
-use crate::base::inputs::{ClientLink, DueReply, ShardInput};
+use crate::base::hold::{Held, ImageRequest};
+use crate::base::inputs::{DueReply, ShardInput};
 use crate::base::mailbox::Mailbox;
-use crate::base::requests::ReplyTo;
+use crate::base::requests::Leadership;
 use crate::base::shared::Shared;
 use crate::base::timer::Timer;
 use dead_letters::Transfers;
@@ -95,71 +101,20 @@ const ROUND_MESSAGES_MAX: usize = 32 * 1024;
 /// Runs of parked messages that a clean stop logs for all queues together, because a group needs them in one entry.
 const UNDELIVERED_RANGES_MAX: usize = 50_000;
 
-/// A queue and the shard's data about it.
-struct Slot {
-    entry: Arc<QueueEntry>,
-    queue: TrackedQueue,
-    /// Next time at which the queue needs a tick, as registered in the shard's timers.
-    tick_at_ms: Option<u64>,
-    id_bytes: usize,
-    meter: charges::Meter,
-    contribution: totals::Contribution,
-    /// Publishers wait for the queue.
-    is_full: bool,
-    pending_gets: VecDeque<ReplyTo>,
-    /// The cold store may contain a part of the queue. Deleting there is expensive, and most temporary queues never get there.
-    is_stored: bool,
-    /// For the warnings about lost checks or traces.
-    warnings: ReportTimer,
-    /// The queue gets no more commands; see [`stopped`].
-    is_stopped: bool,
-    /// The queue has agreed to its deletion, and gets no more commands; see [`deletion`].
-    is_closed: bool,
-}
-
-impl Slot {
-    #[inline]
-    fn takes_commands(&self) -> bool {
-        !self.is_stopped && !self.is_closed
-    }
-}
-
-impl AsMut<TrackedQueue> for Box<Slot> {
-    fn as_mut(&mut self) -> &mut TrackedQueue {
-        &mut self.queue
-    }
-}
-
 /// A shard.
 pub(crate) struct Shard {
-    shared: Arc<Shared>,
-    mailbox: Arc<Mailbox<ShardInput>>,
-    log: ShardLog,
-    cold: ColdLink,
-    /// Boxed, because a slot is large: the map has spare capacity, and copies its entries when it grows.
-    slots: Map<QueueId, Box<Slot>>,
-    consumers: Map<ConsumerId, Arc<ClientLink>>,
-    timers: BTreeSet<(u64, QueueId)>,
+    core: Core,
     timer: Timer,
     commits: commits::Commits,
     transfers: Transfers,
-    memory: MemoryAccount,
-    message_ids: MessageIdAccount,
-    totals: totals::RunningTotals,
-    effects: Vec<Effect>,
     /// Queues that still need new settings.
     reconfigurations: VecDeque<Reconfiguration>,
     requesters: Requesters,
-    /// The queue for which the shard works at the moment. A panic stops this one.
-    current_queue: Option<QueueId>,
-    /// Whether a panic has interrupted the shard's work since its start.
-    has_panicked: bool,
 }
 
 /// Reply channels of the requests that are answered between rounds.
 #[derive(Default)]
 struct Requesters {
-    counts: awaited_counts::AwaitedCounts,
     next_due: Option<DueReply>,
     image: Option<ImageRequest>,
     stop: Option<oneshot::Sender<()>>,
@@ -183,30 +138,36 @@ impl Shard {
     pub(crate) fn new(start: ShardStart) -> Self {
         let account = start.shared.resources.message_budget.open_account(&start.mailbox);
         let message_ids = MessageIdAccount::new(Arc::clone(&start.shared.resources.message_id_bytes));
-        let mut shard = Self {
+        let core = Core {
             shared: start.shared,
             mailbox: start.mailbox,
-            cold: start.cold,
             log: ShardLog::new(start.log_shard, start.record_sink, start.index),
+            cold: start.cold,
             slots: Map::default(),
             consumers: Map::default(),
             timers: BTreeSet::new(),
-            timer: Timer::default(),
-            commits: commits::Commits::default(),
-            transfers: Transfers::default(),
             memory: MemoryAccount::new(account, start.spilling),
             message_ids,
             totals: totals::RunningTotals::default(),
             effects: Vec::new(),
-            reconfigurations: VecDeque::new(),
-            requesters: Requesters::default(),
             current_queue: None,
             has_panicked: false,
+            awaited_counts: awaited_counts::AwaitedCounts::default(),
+        };
+        let mut shard = Self {
+            core,
+            timer: Timer::default(),
+            commits: commits::Commits::default(),
+            transfers: Transfers::default(),
+            reconfigurations: VecDeque::new(),
+            requesters: Requesters::default(),
         };
         for (entry, queue) in start.queues {
             shard.insert(entry, queue);
         }
-        shard.slots.values_mut().for_each(|slot| slot.is_stored = true);
+        for slot in shard.core.slots.values_mut() {
+            slot.is_stored = true;
+        }
         shard
     }
 
@@ -217,7 +178,7 @@ impl Shard {
             self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
         }
         let mut slot = Slot {
-            meter: charges::Meter::new(self.shared.resources.storage.of(&entry.vhost)),
+            meter: charges::Meter::new(self.core.shared.resources.storage.of(&entry.vhost)),
             entry,
             queue: TrackedQueue::new(queue),
             tick_at_ms: None,
@@ -230,24 +191,24 @@ impl Shard {
             is_stopped: false,
             is_closed: false,
         };
-        slot.restore_stop(&self.shared.stopped_parts, &self.shared.config);
+        slot.restore_stop(&self.core.shared.stopped_parts, &self.core.shared.config);
         let is_closed = slot.queue.is_closed();
-        self.slots.insert(id, Box::new(slot));
+        self.core.slots.insert(id, Box::new(slot));
         if is_closed {
-            self.note_closed(id);
+            deletion::note_closed(&mut self.core, &self.transfers, id);
         }
-        self.update_slot(id);
+        self.core.update_slot(&self.transfers, id);
     }
 
     /// Runs until the node stops.
     pub(crate) async fn run(mut self) {
-        self.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
-        self.log.flush();
+        self.core.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
+        self.core.log.flush();
         let mut inputs = Vec::new();
-        let mut now_ms = self.shared.clock.now_ms();
+        let mut now_ms = self.core.shared.clock.now_ms();
         while self.requesters.stop.is_none() {
             self.wait(now_ms).await;
-            self.mailbox.take(&mut inputs);
+            self.core.mailbox.take(&mut inputs);
             let mut inputs = inputs.drain(..);
             loop {
                 now_ms = self.round(&mut inputs);
@@ -263,7 +224,8 @@ impl Shard {
                 self.pause_for_image(request).await;
             }
         }
-        let lost = self.slots.values().filter(|slot| slot.takes_commands() && !slot.entry.survives_restart());
+        let lost =
+            self.core.slots.values().filter(|slot| slot.takes_commands() && !slot.entry.survives_restart());
         lost.for_each(|slot| slot.log_dropped_messages());
         self.log_clean_stop();
     }
@@ -274,19 +236,20 @@ impl Shard {
     /// A temporary broker has one shard, so a message between two queues is in this shard's transfers or in its mailbox.
     /// The log must be synced too: a queue sends only a limited number of dead letters before the first are stored.
     fn answer_next_due(&mut self, now_ms: u64) {
-        self.log.flush();
-        let is_busy = !self.mailbox.is_empty()
+        self.core.log.flush();
+        let is_busy = !self.core.mailbox.is_empty()
             || self.next_round_ms(now_ms).is_some_and(|round_ms| round_ms <= now_ms)
             || self.transfers.is_busy()
-            || self.cold.is_loading()
-            || self.memory.queues.spilling_chunks() > 0
-            || self.log.synced_index() < self.log.last_index();
+            || self.core.cold.is_loading()
+            || self.core.memory.queues.spilling_chunks() > 0
+            || self.core.log.synced_index() < self.core.log.last_index();
         let Some(reply) = self.requesters.next_due.take_if(|_| !is_busy) else { return };
         // Streams check their retention every few seconds, which would use up the steps of an advance within days. They
         // pass nothing on to other queues, so one check at its end has the same result.
-        let is_stream =
-            |id| self.slots.get(id).is_some_and(|slot| slot.entry.settings.queue_type == QueueType::Stream);
-        let next = self.timers.iter().find(|(_, id)| !is_stream(id));
+        let is_stream = |id| {
+            self.core.slots.get(id).is_some_and(|slot| slot.entry.settings.queue_type == QueueType::Stream)
+        };
+        let next = self.core.timers.iter().find(|(_, id)| !is_stream(id));
         // The requester may have stopped waiting.
         let _ = reply.send(next.map(|(at_ms, _)| *at_ms));
     }
@@ -294,7 +257,7 @@ impl Shard {
     /// Handles as many inputs as one round may contain, and all due work. Returns the time of the round.
     #[inline(always)]
     fn round(&mut self, inputs: &mut Drain<'_, ShardInput>) -> u64 {
-        let now_ms = self.shared.clock.now_ms();
+        let now_ms = self.core.shared.clock.now_ms();
         self.process_inputs(inputs, ROUND_MESSAGES_MAX, now_ms);
         self.finish_round(now_ms);
         now_ms
@@ -314,12 +277,13 @@ impl Shard {
                 shard.reconfigure(now_ms);
             }
             if shard.transfers.has_paused_sources() {
-                shard.retry_blocked_transfers(now_ms);
+                let sources = shard.transfers.take_unblocked(&mut shard.core, now_ms);
+                shard.resume_dead_letters(sources, now_ms);
             }
-            if shard.timers.first().is_some_and(|(tick_at_ms, _)| *tick_at_ms <= now_ms) {
+            if shard.core.timers.first().is_some_and(|(tick_at_ms, _)| *tick_at_ms <= now_ms) {
                 shard.tick(now_ms);
             }
-            if shard.message_ids.is_used() {
+            if shard.core.message_ids.is_used() {
                 shard.limit_message_ids(now_ms);
             }
         });
@@ -328,7 +292,11 @@ impl Shard {
     /// Handles an input outside a round.
     pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
         let mut input = Some(input);
-        self.contained(|shard| input.take().into_iter().for_each(|input| shard.handle_input(input, now_ms)));
+        self.contained(|shard| {
+            if let Some(input) = input.take() {
+                shard.handle_input(input, now_ms);
+            }
+        });
     }
 
     /// Runs `work` again after each panic, without the queue that has caused it.
@@ -337,7 +305,7 @@ impl Shard {
         while let Err(reason) = contain(|| work(self)) {
             self.stop_after_panic(reason);
         }
-        if self.memory.queues.has_panics() {
+        if self.core.memory.queues.has_panics() {
             self.stop_panicked_queues();
         }
     }
@@ -345,15 +313,15 @@ impl Shard {
     /// Runs work whose panic stops this queue.
     #[inline(always)]
     fn for_queue<T>(&mut self, id: QueueId, work: impl FnOnce(&mut Self) -> T) -> T {
-        let outer = self.current_queue.replace(id);
+        let outer = self.core.current_queue.replace(id);
         let result = work(self);
-        self.current_queue = outer;
+        self.core.current_queue = outer;
         result
     }
 
     /// For groups: whether the state of the shard must be discarded, because a panic has interrupted its work.
     pub(crate) fn has_panicked(&self) -> bool {
-        self.has_panicked
+        self.core.has_panicked
     }
 
     /// Returns the time of the next round if no input arrives, in Unix milliseconds. It may be in the past.
@@ -361,16 +329,27 @@ impl Shard {
     pub(crate) fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
         let has_more_work = !self.reconfigurations.is_empty()
             || !self.transfers.pending.is_empty()
-            || self.memory.is_checkpointing();
+            || self.core.memory.is_checkpointing();
         if has_more_work {
             return Some(now_ms);
         }
-        let timer_ms = self.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
-        let memory_ms = self.memory.next_check_ms(now_ms);
-        let appends_ms = self.log.due_at_ms();
-        let counts_ms = self.requesters.counts.next_due_ms();
+        let timer_ms = self.core.timers.first().map(|(tick_at_ms, _)| *tick_at_ms);
+        let memory_ms = self.core.memory.next_check_ms(now_ms);
+        let appends_ms = self.core.log.due_at_ms();
+        let counts_ms = self.core.awaited_counts.next_due_ms();
         let others = memory_ms.into_iter().chain(appends_ms).chain(counts_ms);
         others.chain(timer_ms).chain(self.transfers_due_ms()).min()
+    }
+
+    /// Returns when transfers need a round although no blocker has ended.
+    #[inline]
+    fn transfers_due_ms(&self) -> Option<u64> {
+        self.commits
+            .deletions
+            .timeout_at_ms()
+            .into_iter()
+            .chain(self.transfers.undeliverable.next_due_ms())
+            .min()
     }
 
     /// Waits for inputs or due work after the round of `now_ms`.
@@ -381,9 +360,9 @@ impl Shard {
         }
         let mut has_slept = false;
         poll_fn(|cx| {
-            if self.mailbox.poll_filled(cx).is_ready()
+            if self.core.mailbox.poll_filled(cx).is_ready()
                 || self.poll_blockers(cx).is_ready()
-                || self.timer.poll(&self.shared.clock, round_ms, cx).is_ready()
+                || self.timer.poll(&self.core.shared.clock, round_ms, cx).is_ready()
             {
                 return Poll::Ready(());
             }
@@ -399,7 +378,7 @@ impl Shard {
     /// Sends one tick to each queue whose timer has fired. Queues with more work continue in the next round.
     #[inline(never)]
     fn tick(&mut self, now_ms: u64) {
-        let due = self.timers.iter().take_while(|(tick_at_ms, _)| *tick_at_ms <= now_ms);
+        let due = self.core.timers.iter().take_while(|(tick_at_ms, _)| *tick_at_ms <= now_ms);
         for id in due.map(|(_, id)| *id).collect::<Vec<_>>() {
             self.apply(id, QueueCommand::Tick, now_ms);
         }
@@ -434,68 +413,57 @@ impl Shard {
         work: impl FnOnce(&mut Queue, &mut Vec<Effect>) -> T,
     ) -> Option<T> {
         let result = contain(|| {
-            let slot = self.slots.get_mut(&id).filter(|slot| slot.takes_commands())?;
+            let slot = self.core.slots.get_mut(&id).filter(|slot| slot.takes_commands())?;
             let evicted_before = undeliverable::evicted(slot);
-            let result = work(&mut slot.queue, &mut self.effects);
+            let result = work(&mut slot.queue, &mut self.core.effects);
             let evicted = undeliverable::evicted(slot) - evicted_before;
             if evicted > 0 {
-                self.transfers.undeliverable.report_evicted(&self.shared.statistics, &slot.entry, evicted);
+                self.transfers.undeliverable.report_evicted(
+                    &self.core.shared.statistics,
+                    &slot.entry,
+                    evicted,
+                );
             }
-            if !self.effects.is_empty() {
-                planted_panic("queue", &self.effects);
+            if !self.core.effects.is_empty() {
+                planted_panic("queue", &self.core.effects);
                 if slot.entry.settings.features().is_traced && slot.queue.has_features() {
                     slot.trace(
-                        &self.shared.clock,
-                        &self.shared.resources,
-                        &self.shared.events,
+                        &self.core.shared.clock,
+                        &self.core.shared.resources,
+                        &self.core.shared.events,
                         &mut self.transfers,
-                        &self.effects,
+                        &self.core.effects,
                         now_ms,
                     );
                 }
                 match applied {
-                    Some(applied) => self.execute_effects(id, applied, now_ms),
-                    None => self.execute_effects(id, &mut Applied::default(), now_ms),
+                    Some(applied) => effects::execute(
+                        &mut self.core,
+                        &mut self.transfers,
+                        &mut self.commits,
+                        id,
+                        applied,
+                        now_ms,
+                    ),
+                    None => effects::execute(
+                        &mut self.core,
+                        &mut self.transfers,
+                        &mut self.commits,
+                        id,
+                        &mut Applied::default(),
+                        now_ms,
+                    ),
                 }
             }
-            self.update_slot(id);
+            self.core.update_slot(&self.transfers, id);
             Some(result)
         });
-        result.map_err(|reason| self.stop_queue(id, &reason)).ok().flatten()
-    }
-
-    /// Updates the queue's timer and its memory usage.
-    fn update_slot(&mut self, id: QueueId) {
-        self.requesters.counts.note_change(id);
-        let Some(slot) = self.slots.get_mut(&id) else { return };
-        let tick_at_ms = if slot.takes_commands() { slot.queue.next_due_at_ms() } else { None };
-        if tick_at_ms != slot.tick_at_ms {
-            if let Some(old_tick_ms) = slot.tick_at_ms {
-                self.timers.remove(&(old_tick_ms, id));
-            }
-            self.timers.extend(tick_at_ms.map(|at_ms| (at_ms, id)));
-            slot.tick_at_ms = tick_at_ms;
-        }
-        self.memory.queues.update(id, &mut slot.queue);
-        self.totals.note_change(id, &mut slot.contribution);
-        if !slot.is_stopped {
-            slot.meter.update(&slot.queue);
-        }
-        let id_bytes = if slot.is_stopped { 0 } else { slot.queue.id_bytes() };
-        if id_bytes != slot.id_bytes {
-            self.message_ids.queue_changed(slot.id_bytes, id_bytes);
-            slot.id_bytes = id_bytes;
-        }
-        // Publishers do not wait for a target that is not available. Replicated queues have most publishers on other
-        // nodes.
-        let is_full = slot.takes_commands()
-            && slot.queue.is_outpaced()
-            && !self.transfers.is_blocked(id)
-            && !self.log.is_group();
-        if is_full != slot.is_full {
-            self.shared.resources.full_queues.set_full(id, is_full);
-            slot.is_full = is_full;
-        }
+        result
+            .map_err(|reason| {
+                stopped::stop_queue(&mut self.core, &mut self.transfers, &mut self.commits, id, &reason);
+            })
+            .ok()
+            .flatten()
     }
 
     /// Second part of a round: writes the log, and sends replies and confirms.
@@ -509,14 +477,14 @@ impl Shard {
         if self.has_work_for_other_queues() {
             self.work_for_other_queues(now_ms);
         }
-        self.log.flush_if_due(now_ms);
-        self.log.send_results();
+        self.core.log.flush_if_due(now_ms);
+        self.core.log.send_results();
         self.manage_memory(now_ms);
-        if !self.requesters.counts.is_empty() {
-            self.answer_awaited_counts(now_ms);
+        if !self.core.awaited_counts.is_empty() {
+            self.core.awaited_counts.answer(&self.core.slots, now_ms);
         }
         if cfg!(debug_assertions) {
-            self.check_invariants();
+            invariants::check(&mut self.core);
         }
     }
 
@@ -528,40 +496,70 @@ impl Shard {
 
     #[inline(never)]
     fn work_for_other_queues(&mut self, now_ms: u64) {
-        self.transfer_pending(now_ms);
-        if !self.commits.is_idle() {
-            self.continue_commits(now_ms);
+        self.transfers.begin_round();
+        while let Some(id) = self.transfers.transfer_pending(&mut self.core, now_ms) {
+            self.resume_dead_letters([id], now_ms);
         }
-        self.send_undeliverable(now_ms);
-        self.send_transfers(now_ms);
-        self.commits.confirms.release(&self.slots, &mut self.log);
+        if !self.commits.is_idle() {
+            self.commits.send_forwards(&self.core, &mut self.transfers, now_ms);
+            self.commits.answer_awaited(&self.core);
+            for request in self.commits.deletions.take_ready(&self.core, now_ms) {
+                self.handle_input(request, now_ms);
+            }
+        }
+        let sources = self.transfers.send_undeliverable(&self.core, now_ms);
+        self.resume_dead_letters(sources, now_ms);
+        self.transfers.send_batches(&mut self.core, now_ms);
+        self.commits.confirms.release(&self.core.slots, &mut self.core.log);
+    }
+
+    fn resume_dead_letters(&mut self, queues: impl IntoIterator<Item = QueueId>, now_ms: u64) {
+        for id in queues {
+            self.apply(id, QueueCommand::ResumeDeadLetters, now_ms);
+        }
+    }
+
+    /// For groups: sets whether further dead letters and due messages are left to the next leader.
+    pub(crate) fn hold_dead_letters(&mut self, is_held: bool) {
+        self.transfers.is_held = is_held;
+    }
+
+    /// For groups: sets the term of this leader and the end of its lease.
+    pub(crate) fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
+        self.transfers.lease = Some((leadership, until_ms));
+    }
+
+    /// Becomes ready when a blocker has ended. The caller must then run a round.
+    #[inline]
+    pub(crate) fn poll_blockers(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.transfers.blockers.poll(&self.core, cx)
     }
 
     pub(crate) fn log(&mut self) -> &mut ShardLog {
-        &mut self.log
+        &mut self.core.log
     }
 
     /// Whether publishers should pause to let consumers, the disk or the log catch up.
     pub(crate) fn is_paused(&self) -> bool {
-        !self.mailbox.has_capacity()
+        !self.core.mailbox.has_capacity()
     }
 
     pub(crate) fn has_queue(&self, id: QueueId) -> bool {
-        self.slots.contains_key(&id)
+        self.core.slots.contains_key(&id)
     }
 
     pub(crate) fn queue_ids(&self) -> Vec<QueueId> {
-        self.slots.keys().copied().collect()
+        self.core.slots.keys().copied().collect()
     }
 
     /// Returns the queues that are neither stopped nor broken.
     pub(crate) fn intact_queues(&self) -> impl Iterator<Item = (QueueId, &Queue)> {
-        let slots = self.slots.iter().filter(|(_, slot)| !slot.is_stopped && !slot.queue.is_broken());
+        let slots = self.core.slots.iter().filter(|(_, slot)| !slot.is_stopped && !slot.queue.is_broken());
         slots.map(|(id, slot)| (*id, &*slot.queue))
     }
 
     pub(crate) fn queue_count(&self) -> usize {
-        self.slots.len()
+        self.core.slots.len()
     }
 
     /// Records which messages were never delivered, so that a restart does not mark them as redelivered.
@@ -571,17 +569,84 @@ impl Shard {
     /// flag `redelivered`.
     pub(crate) fn log_clean_stop(&mut self) {
         let mut ranges_left = UNDELIVERED_RANGES_MAX;
-        for (id, slot) in
-            self.slots.iter().filter(|(_, slot)| slot.entry.survives_restart() && !slot.queue.is_broken())
+        for (id, slot) in self
+            .core
+            .slots
+            .iter()
+            .filter(|(_, slot)| slot.entry.survives_restart() && !slot.queue.is_broken())
         {
             let head = record::delivered(*id, &slot.queue.delivered(&mut ranges_left));
-            self.log.append(record::DELIVERED, head, bytes::Bytes::new());
+            self.core.log.append(record::DELIVERED, head, bytes::Bytes::new());
         }
-        self.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
-        self.log.flush();
+        self.core.log.append(record::CLEAN_STOP, Vec::new(), bytes::Bytes::new());
+        self.core.log.flush();
         if let Some(reply) = self.requesters.stop.take() {
             // The requester may have stopped waiting.
             let _ = reply.send(());
+        }
+    }
+
+    /// Takes an image between two rounds, and handles no input until the hold ends.
+    #[expect(clippy::needless_pass_by_ref_mut, reason = "a future with a shared reference would not be Send")]
+    async fn pause_for_image(&mut self, request: ImageRequest) {
+        self.send_image(request, None);
+        self.core.shared.hold.pass(Held::Requests).await;
+    }
+
+    /// For groups, which must keep running their rounds.
+    pub(crate) fn holds_requests(&self) -> bool {
+        self.core.shared.hold.holds(Held::Requests)
+    }
+
+    /// Sends the image of the queues. A group passes the term of its leader.
+    pub(crate) fn send_image(&self, request: ImageRequest, term: Option<u64>) {
+        images::send(&self.core, request, term);
+    }
+
+    /// Adds the counters of all queues to the node's totals, before the shard is dropped.
+    pub(crate) fn retain_all_counts(&self) {
+        self.core
+            .slots
+            .values()
+            .filter(|slot| !slot.is_stopped)
+            .for_each(|slot| slot.retain_counts(&self.core.shared.statistics, false));
+    }
+
+    /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
+    #[cfg(test)]
+    pub(crate) fn digests(
+        &self,
+        read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
+    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
+        self.core.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
+    }
+
+    /// A panic that belongs to no queue stops all of them, unless the shard belongs to a group, or they have all stopped
+    /// already: then the caller gets it.
+    #[cold]
+    fn stop_after_panic(&mut self, reason: String) {
+        match self.core.current_queue.take() {
+            Some(id) => {
+                stopped::stop_queue(&mut self.core, &mut self.transfers, &mut self.commits, id, &reason);
+            }
+            None if self.core.log.is_group()
+                || self.core.slots.values().all(|slot| slot.queue.is_broken()) =>
+            {
+                std::panic::resume_unwind(Box::new(reason));
+            }
+            None => {
+                for id in self.queue_ids() {
+                    stopped::stop_queue(&mut self.core, &mut self.transfers, &mut self.commits, id, &reason);
+                }
+            }
+        }
+    }
+
+    /// Stops the queues that have panicked while they were spilled or written.
+    #[cold]
+    fn stop_panicked_queues(&mut self) {
+        for (id, reason) in self.core.memory.queues.take_panics() {
+            stopped::stop_queue(&mut self.core, &mut self.transfers, &mut self.commits, id, &reason);
         }
     }
 }

@@ -9,67 +9,45 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{QueueCommand, TransactionId};
 use warren_machine::{sometimes, task};
 
-use super::Shard;
+use super::core::Core;
 use crate::base::inputs::ShardInput;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::shared::Shared;
 use crate::queues::commit::RETRY_DELAY;
 
+/// Tells `target` that the queue `id` has committed a transaction, once that decision is durable.
 #[expect(clippy::disallowed_methods, reason = "each attempt runs in its own task")]
-impl Shard {
-    /// Tells `target` that the queue `id` has committed a transaction, once that decision is durable.
-    pub(super) fn send_outcome(&mut self, id: QueueId, target: QueueId, token: u64) {
-        let (shared, mailbox) = (Arc::clone(&self.shared), Arc::clone(&self.mailbox));
-        let attempt = async move {
-            sometimes!("a decided transaction has an open promise");
-            let request = QueueRequest::EndPromise { token, is_committed: true };
-            let is_logged = is_done_or_deleted(&shared, target, request).await;
-            if !is_logged {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            mailbox.push(ShardInput::Command(id, QueueCommand::OutcomeSent { target, token, is_logged }));
-        };
-        self.log.hurry();
-        self.log.when_synced(move || drop(task::spawn(attempt)));
-    }
+pub(super) fn send_outcome(core: &mut Core, id: QueueId, target: QueueId, token: u64) {
+    let (shared, mailbox) = (Arc::clone(&core.shared), Arc::clone(&core.mailbox));
+    let attempt = async move {
+        sometimes!("a decided transaction has an open promise");
+        let request = QueueRequest::EndPromise { token, is_committed: true };
+        let is_logged = is_done_or_deleted(&shared, target, request).await;
+        if !is_logged {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        mailbox.push(ShardInput::Command(id, QueueCommand::OutcomeSent { target, token, is_logged }));
+    };
+    core.log.hurry();
+    core.log.when_synced(move || drop(task::spawn(attempt)));
+}
 
-    /// Ends a promise of the queue `id` if its transaction can no longer succeed.
-    pub(super) fn ask_for_outcome(&self, id: QueueId, TransactionId { deciding, token }: TransactionId) {
-        let (shared, mailbox) = (Arc::clone(&self.shared), Arc::clone(&self.mailbox));
-        task::spawn(async move {
-            if is_done_or_deleted(&shared, deciding, QueueRequest::Abandon(token)).await {
-                mailbox
-                    .push(ShardInput::Command(id, QueueCommand::EndPromise { token, is_committed: false }));
-            }
-        });
-    }
+/// Ends a promise of the queue `id` if its transaction can no longer succeed.
+#[expect(clippy::disallowed_methods, reason = "the question runs in its own task")]
+pub(super) fn ask_for_outcome(core: &Core, id: QueueId, TransactionId { deciding, token }: TransactionId) {
+    let (shared, mailbox) = (Arc::clone(&core.shared), Arc::clone(&core.mailbox));
+    task::spawn(async move {
+        if is_done_or_deleted(&shared, deciding, QueueRequest::Abandon(token)).await {
+            mailbox.push(ShardInput::Command(id, QueueCommand::EndPromise { token, is_committed: false }));
+        }
+    });
+}
 
-    pub(super) fn end_promise(
-        &mut self,
-        id: QueueId,
-        token: u64,
-        is_committed: bool,
-        reply_to: ReplyTo,
-        now_ms: u64,
-    ) {
-        let applied = self.apply(id, QueueCommand::EndPromise { token, is_committed }, now_ms);
-        self.respond_about_promise(id, applied.then_some(QueueResponse::Done), reply_to);
-    }
-
-    pub(super) fn abandon(&mut self, id: QueueId, token: u64, reply_to: ReplyTo, now_ms: u64) {
-        let result =
-            self.run_on_queue(id, None, now_ms, |queue, effects| queue.abandon(token, now_ms, effects));
-        let response =
-            result.map(|has_failed| if has_failed { QueueResponse::Done } else { QueueResponse::Decided });
-        self.respond_about_promise(id, response, reply_to);
-    }
-
-    /// `response` is `None` if the queue takes no commands. A deleted queue neither delivers nor decides any more, but a
-    /// stopped one may continue later.
-    fn respond_about_promise(&mut self, id: QueueId, response: Option<QueueResponse>, reply_to: ReplyTo) {
-        let otherwise = if self.is_deleted(id) { QueueResponse::Done } else { QueueResponse::Stopped };
-        self.log.respond_when_synced(reply_to, response.unwrap_or(otherwise));
-    }
+/// `response` is `None` if the queue takes no commands. A deleted queue neither delivers nor decides any more, but a
+/// stopped one may continue later.
+pub(super) fn respond(core: &mut Core, id: QueueId, response: Option<QueueResponse>, reply_to: ReplyTo) {
+    let otherwise = if core.is_deleted(id) { QueueResponse::Done } else { QueueResponse::Stopped };
+    core.log.respond_when_synced(reply_to, response.unwrap_or(otherwise));
 }
 
 /// Sends a request to a queue in any place. Returns whether the queue has executed it or no longer exists.

@@ -11,28 +11,38 @@ use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::undeliverable::Reason;
 
+use super::core::Core;
+use super::dead_letters::Transfers;
 use super::pending_transfers::PendingTransfer;
-use super::{Shard, Slot, undeliverable};
+use super::{Slot, undeliverable};
 use crate::base::requests::ReplyTo;
 use crate::base::ticket::Ticket;
 
-impl Shard {
+/// Messages of one batch that a queue has refused.
+pub(super) struct Refused {
+    /// The records of each run of consecutive messages.
+    pub(super) runs: Vec<Bytes>,
+    pub(super) source: Source,
+    /// The charges of the queue have left no room.
+    pub(super) has_no_room: bool,
+}
+
+impl Transfers {
     /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
     /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its charges
     /// have left no room, because the dead letters would use the storage that was refused.
     pub(super) fn refuse(
         &mut self,
+        core: &mut Core,
         id: QueueId,
-        runs: Vec<Bytes>,
-        source: Source,
-        has_no_room: bool,
+        Refused { runs, source, has_no_room }: Refused,
         reply_to: ReplyTo,
         now_ms: u64,
     ) {
         let tickets = match reply_to {
             ReplyTo::Tickets(tickets) if source.is_final() => tickets,
             reply_to => {
-                self.log.reject(reply_to);
+                core.log.reject(reply_to);
                 Vec::new()
             }
         };
@@ -45,11 +55,14 @@ impl Shard {
         };
         let records = runs.into_iter().flat_map(batch::split_records);
         let Some(queue) =
-            self.slots.get(&id).map(Box::as_ref).filter(passes_on).map(|slot| Arc::clone(&slot.entry))
+            core.slots.get(&id).map(Box::as_ref).filter(passes_on).map(|slot| Arc::clone(&slot.entry))
         else {
             let returned =
                 tickets.into_iter().zip(records).filter_map(|(ticket, record)| Some((ticket?, record)));
-            return returned.for_each(|(ticket, record)| ticket.refuse(id, record));
+            for (ticket, record) in returned {
+                ticket.refuse(id, record);
+            }
+            return;
         };
         let mut tickets = tickets.into_iter();
         for record in records {
@@ -57,17 +70,17 @@ impl Shard {
             let ticket = tickets.next().flatten().inspect(|ticket| ticket.mark_passed_on());
             // Routing each of many copies that will fail anyway would delay all other queues of the shard.
             let is_excess = batch::copies(&record) > 1
-                && self.transfers.pending.refused_bytes() + size_of::<PendingTransfer>() + record.len()
-                    > self.shared.config.limits.mailbox_bytes;
+                && self.pending.refused_bytes() + size_of::<PendingTransfer>() + record.len()
+                    > core.shared.config.limits.mailbox_bytes;
             if let Some(ticket) = ticket.clone().filter(|_| is_excess) {
-                self.fail_refused(&queue, record, Reason::TooManyCopies, ticket);
+                self.fail_refused(core, &queue, record, Reason::TooManyCopies, ticket);
                 continue;
             }
             let (source, reason) = (Arc::clone(&queue), DeathReason::MaxLength);
-            self.transfers.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
+            self.pending.push(PendingTransfer { source, reason, record, ticket, seq: None });
             // No queue has these messages, so their memory is limited. Above the limit they are transferred now.
-            while self.has_too_many_refused() {
-                self.transfer_next(now_ms);
+            while self.has_too_many_refused(core) {
+                self.transfer_next(core, now_ms);
             }
         }
     }
@@ -79,6 +92,7 @@ impl Shard {
     /// it always returns. If it ended here, the source would take it for stored, and remove the last copy.
     pub(super) fn fail_refused(
         &mut self,
+        core: &Core,
         queue: &Arc<QueueEntry>,
         record: Bytes,
         reason: Reason,
@@ -87,8 +101,8 @@ impl Shard {
         let is_persistent = batch::summarize(&record).is_some_and(|summary| summary.persistent);
         let is_kept = |sender: &QueueEntry| {
             undeliverable::is_kept(
-                &self.shared.live_config,
-                &self.shared.current_topology,
+                &core.shared.live_config,
+                &core.shared.current_topology,
                 sender,
                 &ticket,
                 is_persistent,
@@ -97,9 +111,9 @@ impl Shard {
         if ticket.sender().is_none_or(is_kept) {
             ticket.refuse(queue.id, record);
         } else {
-            self.transfers.undeliverable.give_up(
-                &self.shared.current_topology,
-                &self.shared.statistics,
+            self.undeliverable.give_up(
+                &core.shared.current_topology,
+                &core.shared.statistics,
                 queue,
                 reason,
                 &ticket,
@@ -107,7 +121,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn has_too_many_refused(&self) -> bool {
-        self.transfers.pending.refused_bytes() > self.shared.config.limits.mailbox_bytes
+    pub(super) fn has_too_many_refused(&self, core: &Core) -> bool {
+        self.pending.refused_bytes() > core.shared.config.limits.mailbox_bytes
     }
 }

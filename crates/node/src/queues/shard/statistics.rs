@@ -1,13 +1,10 @@
 //! Queue statistics of a shard.
 
 use warren_core::broker::exit::Exit;
-use warren_core::broker::ids::QueueId;
 
-use super::inputs::send_reply;
-use super::{Shard, Slot};
+use super::Slot;
 use crate::base::clock::Clock;
 use crate::base::containment::contain;
-use crate::base::inputs::QueueStatsRequest;
 use crate::base::statistics::{QueueConsumers, QueueHead, QueueStats, Statistics};
 
 impl Slot {
@@ -61,47 +58,5 @@ impl Slot {
             flow.leave(Exit::QueueDeleted, flow.remaining());
         }
         statistics.add_deleted_queue(self.entry.settings.queue_type, &self.queue.message_counts(), &flow);
-    }
-}
-
-impl Shard {
-    pub(super) fn answer_statistics(&mut self, request: QueueStatsRequest, now_ms: u64) {
-        let clock = &self.shared.clock;
-        match request {
-            QueueStatsRequest::PerQueue { queues, with_consumers, reply } => {
-                let slots = queues.iter().filter_map(|id| self.slots.get(id));
-                send_reply(
-                    reply,
-                    slots.map(|slot| slot.stats(clock, clock.now_ms(), with_consumers)).collect(),
-                );
-            }
-            QueueStatsRequest::Changes { observer, is_last, reply } => {
-                send_reply(reply, self.totals.take_changes(observer, is_last, &mut self.slots, clock));
-            }
-            QueueStatsRequest::StoredBytes { queues, reply } => {
-                self.forget_expired_ids(&queues, now_ms);
-                let measure = |id: &QueueId| {
-                    Some((*id, contain(|| self.slots.get_mut(id).map(|slot| slot.measure())).ok()??))
-                };
-                send_reply(reply, queues.iter().filter_map(measure).collect());
-            }
-        }
-    }
-
-    /// Adds the counters of all queues to the node's totals, before the shard is dropped.
-    pub(crate) fn retain_all_counts(&self) {
-        self.slots
-            .values()
-            .filter(|slot| !slot.is_stopped)
-            .for_each(|slot| slot.retain_counts(&self.shared.statistics, false));
-    }
-
-    /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
-    #[cfg(test)]
-    pub(crate) fn digests(
-        &self,
-        read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
-    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
-        self.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
     }
 }

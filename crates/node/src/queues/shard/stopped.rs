@@ -13,9 +13,11 @@ use warren_config::Config;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{Operation, OperationResult};
 
-use super::{Shard, ShardLog, Slot};
-use crate::base::containment::StoppedParts;
-use crate::base::containment::{QueueStop, contain};
+use super::commits::Commits;
+use super::core::Core;
+use super::dead_letters::Transfers;
+use super::{ShardLog, Slot};
+use crate::base::containment::{QueueStop, StoppedParts, contain};
 use crate::base::inputs::ClientInput;
 use crate::base::requests::{
     ConsumeError, DeleteError, OperatorRequest, QueueRequest, QueueResponse, ReplyTo,
@@ -86,53 +88,39 @@ impl Slot {
     }
 }
 
-impl Shard {
-    /// A panic that belongs to no queue stops all of them, unless the shard belongs to a group, or they have all stopped
-    /// already: then the caller gets it.
-    #[cold]
-    pub(super) fn stop_after_panic(&mut self, reason: String) {
-        match self.current_queue.take() {
-            Some(id) => self.stop_queue(id, &reason),
-            None if self.log.is_group() || self.slots.values().all(|slot| slot.queue.is_broken()) => {
-                std::panic::resume_unwind(Box::new(reason));
-            }
-            None => self.queue_ids().into_iter().for_each(|id| self.stop_queue(id, &reason)),
+#[cold]
+pub(super) fn stop_queue(
+    core: &mut Core,
+    transfers: &mut Transfers,
+    commits: &mut Commits,
+    id: QueueId,
+    reason: &str,
+) {
+    // The interrupted command may have left some.
+    core.effects.clear();
+    let stopped = &core.shared.stopped_parts;
+    let stop = match stopped.queue(id) {
+        // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
+        // the other.
+        None if core.log.is_group() => QueueStop::Intact,
+        _ => QueueStop::Broken,
+    };
+    core.has_panicked |= stopped.queue(id) != Some(QueueStop::Broken);
+    let entry = core.slots.get(&id).map(|slot| Arc::clone(&slot.entry));
+    if let Some(entry) = entry.or_else(|| core.shared.topology().queue_by_id(id).cloned()) {
+        stopped.add_queue(&entry, stop, reason);
+    }
+    // The panic may have happened while the queue was created or deleted.
+    let Some(slot) = core.slots.get_mut(&id) else { return };
+    slot.is_stopped = true;
+    slot.queue.mark_broken();
+    slot.pending_gets.drain(..).for_each(|reply_to| _ = reply_to.respond(QueueResponse::Stopped));
+    for consumer in contain(|| slot.queue.consumer_ids()).unwrap_or_default() {
+        if let Some(client) = core.consumers.remove(&consumer) {
+            client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
         }
     }
-
-    /// Stops the queues that have panicked while they were spilled or written.
-    #[cold]
-    pub(super) fn stop_panicked_queues(&mut self) {
-        self.memory.queues.take_panics().into_iter().for_each(|(id, reason)| self.stop_queue(id, &reason));
-    }
-
-    #[cold]
-    pub(super) fn stop_queue(&mut self, id: QueueId, reason: &str) {
-        // The interrupted command may have left some.
-        self.effects.clear();
-        let stopped = &self.shared.stopped_parts;
-        let stop = match stopped.queue(id) {
-            // The leader steps down and loads the queue again. Once is enough, or reading it could cause one election after
-            // the other.
-            None if self.log.is_group() => QueueStop::Intact,
-            _ => QueueStop::Broken,
-        };
-        self.has_panicked |= stopped.queue(id) != Some(QueueStop::Broken);
-        let entry = self.slots.get(&id).map(|slot| Arc::clone(&slot.entry));
-        if let Some(entry) = entry.or_else(|| self.shared.topology().queue_by_id(id).cloned()) {
-            stopped.add_queue(&entry, stop, reason);
-        }
-        let Some(slot) = self.slots.get_mut(&id) else { return };
-        slot.is_stopped = true;
-        slot.queue.mark_broken();
-        slot.pending_gets.drain(..).for_each(|reply_to| _ = reply_to.respond(QueueResponse::Stopped));
-        for consumer in contain(|| slot.queue.consumer_ids()).unwrap_or_default() {
-            if let Some(client) = self.consumers.remove(&consumer) {
-                client.mailbox.push(ClientInput::ConsumerCancelled(consumer));
-            }
-        }
-        self.transfers.pending.take_back(id);
-        self.commits.confirms.reject(id, &mut self.log);
-        self.update_slot(id);
-    }
+    transfers.pending.take_back(id);
+    commits.confirms.reject(id, &mut core.log);
+    core.update_slot(transfers, id);
 }

@@ -23,6 +23,7 @@ use crate::base::current_topology::CurrentTopology;
 use crate::base::routing::route_query;
 use crate::base::shared::Shared;
 use crate::base::ticket::Ticket;
+use crate::queues::transfer::TransferBatches;
 
 pub(super) struct Transfer<'a> {
     original: Message<'a>,
@@ -135,22 +136,22 @@ impl<'a> Transfer<'a> {
     /// Adds the message for its targets and for its delay queues.
     pub(super) fn add_to(
         self,
-        transfers: &mut Transfers,
+        batches: &mut TransferBatches,
         source: Source,
         targets: &[TargetQueue],
         copies: u32,
-        ticket: Option<&Arc<Ticket>>,
+        ticket: &Arc<Ticket>,
         now_ms: u64,
     ) {
         let (header, message) = (&self.header[..], self.message(now_ms));
-        transfers.batches.add(source, targets, &message, copies, ticket);
+        batches.add(source, targets, &message, copies, Some(ticket));
         if !self.delay_queues.is_empty() {
             let with_bcc = matches!(self.cause, Cause::Commit)
                 .then(|| named::committed_header(self.original.header, true))
                 .flatten();
             let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
-            let delayed = delay::delay_transferred(&message, ticket.is_some_and(|it| it.is_at_least_once()));
-            transfers.batches.add(source, &self.delay_queues, &delayed, copies, ticket);
+            let delayed = delay::delay_transferred(&message, ticket.is_at_least_once());
+            batches.add(source, &self.delay_queues, &delayed, copies, Some(ticket));
         }
     }
 }

@@ -23,6 +23,7 @@ use warren_core::broker::role::QueueRole;
 use warren_core::broker::source::Source;
 use warren_core::broker::topology::{Command, QueueEntry};
 use warren_core::broker::undeliverable::{ObjectName, Reason, SourceKind, Undeliverable};
+use warren_core::debug_unreachable;
 use warren_core::protocol::properties::Properties;
 
 use super::Slot;
@@ -178,6 +179,7 @@ impl UndeliverableMessages {
         let is_routed = noted.is_some();
         let name = noted.or_else(|| queue.map(|queue| queue.object_name()));
         let Some((message, _)) = batch::read(&record) else {
+            debug_unreachable!("a refused message is a valid record");
             return ticket.target_done();
         };
         let wrap = || {
@@ -204,6 +206,7 @@ impl UndeliverableMessages {
     ) {
         let MissingCopy { vhost, source, target, target_name, reason, is_at_least_once, record } = copy;
         let Some((message, _)) = batch::read(&record) else {
+            debug_unreachable!("a missing copy is a valid record");
             return ticket.target_done();
         };
         let is_kept = is_at_least_once || shared.live_config.load().undeliverable.is_kept;

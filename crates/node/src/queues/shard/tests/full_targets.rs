@@ -35,14 +35,14 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
 #[test]
 fn a_shard_sleeps_until_its_dead_letters_can_leave() {
     let blockers: [fn(&Shard, bool); 3] = [
-        |shard, is_on| shard.shared.hold.set(if is_on { Held::Transfers } else { Held::Nothing }),
+        |shard, is_on| shard.core.shared.hold.set(if is_on { Held::Transfers } else { Held::Nothing }),
         |shard, is_on| match is_on {
-            true => shard.mailbox.push_counted(ShardInput::LogSynced(0), 2 * MIB),
-            false => shard.mailbox.take(&mut Vec::new()),
+            true => shard.core.mailbox.push_counted(ShardInput::LogSynced(0), 2 * MIB),
+            false => shard.core.mailbox.take(&mut Vec::new()),
         },
         |shard, is_on| {
-            shard.shared.resources.disk_budget.set_own_room(if is_on { 0 } else { u64::MAX }, u64::MAX);
-            shard.shared.resources.checked.raise();
+            shard.core.shared.resources.disk_budget.set_own_room(if is_on { 0 } else { u64::MAX }, u64::MAX);
+            shard.core.shared.resources.checked.raise();
         },
     ];
     for set_blocker in blockers {
@@ -73,7 +73,7 @@ fn queue_with_few_dead_letters_does_not_wait_for_one_with_many() {
         test.enqueue(id, length, due_at_ms);
         test.enqueue(id, 1, due_at_ms + 1);
     }
-    test.shard.mailbox.set_paused(true);
+    test.shard.core.mailbox.set_paused(true);
     for now_ms in [due_at_ms, due_at_ms + 1] {
         // The dead letters of both queues are in one batch.
         test.shard.apply(few, QueueCommand::Tick, now_ms);
@@ -97,17 +97,17 @@ fn a_dead_letter_for_many_queues_waits_for_room_in_their_shard() {
             arguments: Default::default(),
             owner: 1,
         };
-        test.shard.shared.change_topology(|it| it.apply(bind)).unwrap();
+        test.shard.core.shared.change_topology(|it| it.apply(bind)).unwrap();
     }
     let due_at_ms = NOW_MS + 1000;
     test.enqueue(sources[0], 1, due_at_ms);
-    test.shard.mailbox.set_paused(true);
+    test.shard.core.mailbox.set_paused(true);
     test.shard.apply(sources[0], QueueCommand::Tick, due_at_ms);
     test.shard.finish_round(due_at_ms);
     let mut inputs = Vec::new();
-    test.shard.mailbox.take(&mut inputs);
+    test.shard.core.mailbox.take(&mut inputs);
     assert!(inputs.is_empty(), "{} copies were sent to a full shard", inputs.len());
-    test.shard.mailbox.set_paused(false);
+    test.shard.core.mailbox.set_paused(false);
     (0..10).for_each(|_| test.round(due_at_ms));
     assert_eq!(sources[1..].iter().filter(|id| test.counts(**id) == (1, 0)).count(), 19);
 }
@@ -122,7 +122,7 @@ fn queues_with_many_dead_letters_take_turns() {
     test.enqueue(few, 1, due_at_ms);
     test.round(due_at_ms);
     let mut inputs = Vec::new();
-    test.shard.mailbox.take(&mut inputs);
+    test.shard.core.mailbox.take(&mut inputs);
     let mut lengths = Vec::new();
     for input in inputs {
         let ShardInput::Request(_, QueueRequest::Publish { batch, .. }, _) = input else {

@@ -20,12 +20,12 @@ use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::table;
 use warren_storage::{ColdStore, Log, LogOptions};
 
+use crate::base::requests::ReplyTo;
 use super::*;
 use crate::base::clock::Clock;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
-use crate::base::requests::QueueResponse;
-use crate::base::requests::{DeleteCondition, Goal, Leadership, QueueRequest};
+use crate::base::requests::{DeleteCondition, Goal, Leadership, QueueRequest, QueueResponse};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::queues::cold::{ColdThreads, SteppedColdThreads};
 
@@ -83,7 +83,7 @@ impl TestShard {
         for (name, value) in [("x-dead-letter-exchange", exchange), ("x-dead-letter-routing-key", "q")] {
             arguments.insert(name.into(), AMQPValue::LongString(value.into()));
         }
-        let entry = self.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
+        let entry = self.shard.core.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
         let id = entry.id;
         let queue = Queue::new(queue_options(&entry), NOW_MS);
         self.shard.insert(entry, queue);
@@ -92,7 +92,7 @@ impl TestShard {
 
     fn add_durable(&mut self, deduplication: Option<Deduplication>) -> QueueId {
         let declare = topology::Command::declare_queue("/", "durable", true);
-        let entry = self.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
+        let entry = self.shard.core.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
         let id = entry.id;
         let mut options = queue_options(&entry);
         options.settings.deduplication = deduplication.map(Box::new);
@@ -124,7 +124,7 @@ impl TestShard {
     fn round(&mut self, now_ms: u64) {
         while self.cold.read().unwrap() {}
         let mut inputs = Vec::new();
-        self.shard.mailbox.take(&mut inputs);
+        self.shard.core.mailbox.take(&mut inputs);
         self.shard.process_inputs(&mut inputs.drain(..), usize::MAX, now_ms);
         self.shard.finish_round(now_ms);
     }
@@ -134,12 +134,12 @@ impl TestShard {
     }
 
     fn hot_bytes(&self) -> usize {
-        self.shard.slots.values().map(|slot| slot.queue.hot_bytes()).sum()
+        self.shard.core.slots.values().map(|slot| slot.queue.hot_bytes()).sum()
     }
 
     /// Returns the numbers of ready and dead-lettering messages.
     fn counts(&self, id: QueueId) -> (u64, u64) {
-        let counts = self.shard.slots[&id].queue.counts();
+        let counts = self.shard.core.slots[&id].queue.counts();
         (counts.ready, counts.dead_lettering)
     }
 }
@@ -188,7 +188,7 @@ fn idle_queues_give_their_memory_to_a_busy_one() {
         test.round(later_ms);
         test.write();
     }
-    assert!(idle.iter().all(|id| test.shard.slots[id].queue.hot_bytes() < 1024));
+    assert!(idle.iter().all(|id| test.shard.core.slots[id].queue.hot_bytes() < 1024));
 }
 
 #[test]
@@ -198,11 +198,11 @@ fn a_request_that_waits_at_a_queue_above_the_memory_limit_causes_no_rounds() {
         let id = test.add_source(name);
         (0..3).for_each(|_| test.enqueue(id, 900 * 1024, NOW_MS + 3_600_000));
         let request = QueueRequest::AwaitCounts(Goal::Starved(true));
-        test.shard.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
+        test.shard.core.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
     }
     test.round(NOW_MS);
     assert!(test.hot_bytes() > 4 * MIB);
-    assert!(test.shard.requesters.counts.next_due_ms() > Some(NOW_MS));
+    assert!(test.shard.core.awaited_counts.next_due_ms() > Some(NOW_MS));
 }
 
 #[test]
@@ -211,9 +211,9 @@ fn a_deleted_queue_is_removed_from_the_cold_store_only_if_it_is_there() {
     let (small, large) = (test.add_source("small"), test.add_source("large"));
     let delete = |test: &mut TestShard, id| {
         let request = QueueRequest::Delete(DeleteCondition::default());
-        test.shard.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
+        test.shard.core.mailbox.push(ShardInput::Request(id, request, ReplyTo::None));
         test.round(NOW_MS);
-        test.shard.cold.send_committed(u64::MAX);
+        test.shard.core.cold.send_committed(u64::MAX);
     };
     test.enqueue(small, 1, u64::MAX);
     delete(&mut test, small);
@@ -255,7 +255,7 @@ fn dead_letters_prevent_a_deletion_if_empty_and_otherwise_count_as_dropped() {
         let delete = QueueRequest::Delete(DeleteCondition { if_empty, ..DeleteCondition::default() });
         test.shard.handle(ShardInput::Request(source, delete, ReplyTo::None), NOW_MS + 1);
         assert_eq!(test.shard.has_queue(source), if_empty);
-        assert_eq!(test.shard.shared.statistics.deaths().dropped, dropped);
+        assert_eq!(test.shard.core.shared.statistics.deaths().dropped, dropped);
     }
 }
 
@@ -264,15 +264,16 @@ fn dead_letters_wait_for_disk_space_even_if_their_queue_is_being_deleted() {
     let (mut test, target) = TestShard::new();
     let source = test.add_source("source");
     test.shard.set_lease(LEADERSHIP, u64::MAX);
-    test.shard.shared.resources.disk_budget.set_own_room(0, 0);
+    test.shard.core.shared.resources.disk_budget.set_own_room(0, 0);
     test.enqueue(source, 1, NOW_MS + 1);
     test.round(NOW_MS + 1);
     test.round(NOW_MS + 1);
     assert!(test.shard.transfers.is_blocked(source));
-    test.shard.give_up_dead_letters(source, NOW_MS + 1);
+    test.shard
+        .handle(ShardInput::Request(source, QueueRequest::GiveUpDeadLetters, ReplyTo::None), NOW_MS + 1);
     test.round(NOW_MS + 1);
     assert_eq!((test.counts(source), test.counts(target)), ((0, 1), (0, 0)));
-    assert_eq!(test.shard.shared.statistics.deaths().undeliverable, 0);
+    assert_eq!(test.shard.core.shared.statistics.deaths().undeliverable, 0);
 }
 
 #[test]
@@ -306,7 +307,7 @@ fn a_dead_letter_from_another_node_returns_there_if_a_full_queue_cannot_pass_it_
     for (name, value) in [("x-overflow", "reject-publish-dlx"), ("x-dead-letter-exchange", "missing")] {
         arguments.insert(name.into(), AMQPValue::LongString(value.into()));
     }
-    let entry = test.shard.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
+    let entry = test.shard.core.shared.change_topology(|it| it.apply(declare)).unwrap().queue.unwrap();
     let (id, queue) = (entry.id, Queue::new(queue_options(&entry), NOW_MS));
     test.shard.insert(entry, queue);
     let reports = Arc::new(Mailbox::new(usize::MAX));
@@ -324,7 +325,7 @@ impl TestShard {
     /// Adds a replicated queue for half messages, whose checks are due every millisecond.
     fn add_half_queue(&mut self) -> QueueId {
         let id = self.add_source("halves");
-        let mut entry = QueueEntry::clone(&self.shard.slots[&id].entry);
+        let mut entry = QueueEntry::clone(&self.shard.core.slots[&id].entry);
         let check_queue = Some("missing".to_owned());
         let transactions =
             Some(TransactionSettings { check_queue, timeout_ms: 1, check_interval_ms: 1, checks_max: 1000 });
@@ -371,9 +372,9 @@ fn request(role: Role, id: &str, body: &[u8], now_ms: u64) -> Batch {
 fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
     let (mut test, _) = TestShard::new();
     // The messages match no queue. They leave at once, because they are not kept.
-    let mut config = Config::clone(&test.shard.shared.config);
+    let mut config = Config::clone(&test.shard.core.shared.config);
     config.undeliverable.is_kept = false;
-    test.shard.shared.live_config.store(Arc::new(config));
+    test.shard.core.shared.live_config.store(Arc::new(config));
     let (id, confirms) = (test.add_half_queue(), Arc::new(Mailbox::new(usize::MAX)));
     for name in ["a", "b", "c"] {
         test.shard.apply(
@@ -384,11 +385,11 @@ fn commits_are_confirmed_with_their_outcomes_and_settled_with_one_log_record() {
         let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
         test.shard.handle(change(id, Action::Resolve(Resolution::Commit), name, reply_to), NOW_MS);
     }
-    let outcomes_index = test.shard.log.last_index();
+    let outcomes_index = test.shard.core.log.last_index();
     (0..3).for_each(|_| test.round(NOW_MS));
-    assert_eq!((test.counts(id), test.shard.log.last_index()), ((0, 0), outcomes_index + 1));
+    assert_eq!((test.counts(id), test.shard.core.log.last_index()), ((0, 0), outcomes_index + 1));
     for (index, count) in [(outcomes_index - 1, 2), (outcomes_index, 1)] {
-        test.shard.log.synced(index);
+        test.shard.core.log.synced(index);
         test.round(NOW_MS);
         let mut confirmed = Vec::new();
         confirms.take(&mut confirmed);
@@ -403,13 +404,13 @@ fn transaction_checks_wait_for_the_log() {
     test.request(id, Role::Half, &vec![7; MIB], NOW_MS);
     for start_ms in [NOW_MS, NOW_MS + 100] {
         (start_ms..start_ms + 100).for_each(|now_ms| test.round(now_ms));
-        let bytes: usize = test.shard.log.take_appends().iter().map(|append| append.body.len()).sum();
+        let bytes: usize = test.shard.core.log.take_appends().iter().map(|append| append.body.len()).sum();
         assert!((20 * MIB..40 * MIB).contains(&bytes), "{bytes} bytes are not synced");
         assert!(
             test.shard.next_round_ms(start_ms + 99).is_none_or(|at_ms| at_ms > start_ms + 99),
             "it waits"
         );
-        test.shard.log.synced(test.shard.log.last_index());
+        test.shard.core.log.synced(test.shard.core.log.last_index());
     }
 }
 
@@ -419,13 +420,13 @@ fn a_leader_needs_a_majority_to_answer_that_an_id_is_unknown() {
     let id = test.add_half_queue();
     let confirms = Arc::new(Mailbox::new(usize::MAX));
     test.round(NOW_MS);
-    test.shard.log.synced(test.shard.log.last_index());
+    test.shard.core.log.synced(test.shard.core.log.last_index());
     let reply_to = ReplyTo::Tickets(vec![Some(Ticket::new(&confirms, Origin::Task(0)))]);
     test.shard.handle(change(id, Action::Cancel, "id", reply_to), NOW_MS);
     for is_confirmed in [false, true] {
         test.round(NOW_MS);
         assert_eq!(!confirms.is_empty(), is_confirmed);
-        test.shard.log.synced(test.shard.log.last_index());
+        test.shard.core.log.synced(test.shard.core.log.last_index());
     }
 }
 
@@ -446,11 +447,11 @@ fn assert_spilled_after_the_log(fill: impl FnOnce(&mut TestShard)) {
     let (mut test, _) = TestShard::new();
     let dir = tempfile::tempdir().unwrap();
     let log = Log::recover(dir.path(), &LogOptions::default(), &mut |_| Ok(()), false).unwrap();
-    test.shard.log = ShardLog::new(1, RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop))), 0);
+    test.shard.core.log = ShardLog::new(1, RecordSink::Log(log.start(Box::new(|_| {}), Box::new(drop))), 0);
     fill(&mut test);
     test.round(NOW_MS);
     assert!(!test.cold.write().unwrap());
-    test.shard.log.synced(test.shard.log.last_index());
+    test.shard.core.log.synced(test.shard.core.log.last_index());
     test.round(NOW_MS);
     assert!(test.cold.write().unwrap());
 }
@@ -482,11 +483,11 @@ fn a_purge_is_answered_only_after_its_record_is_synced() {
     let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
     test.shard.handle(ShardInput::publish(id, batch, ReplyTo::None), NOW_MS);
     test.round(NOW_MS);
-    let published = test.shard.log.last_index();
+    let published = test.shard.core.log.last_index();
     let (reply_to, mut response) = ReplyTo::requester();
     test.shard.handle(ShardInput::Request(id, QueueRequest::Purge, reply_to), NOW_MS);
     test.round(NOW_MS);
-    let purged = test.shard.log.take_appends().last().unwrap().index;
+    let purged = test.shard.core.log.take_appends().last().unwrap().index;
     test.shard.handle(ShardInput::LogSynced(published), NOW_MS);
     assert!(purged > published && response.get().is_none());
     test.shard.handle(ShardInput::LogSynced(purged), NOW_MS);
@@ -506,13 +507,13 @@ fn a_queue_is_not_deleted_before_the_messages_of_its_reserved_commit_have_arrive
     let (reply_to, mut response) = ReplyTo::requester();
     test.shard.handle(ShardInput::Request(id, QueueRequest::Delete(Default::default()), reply_to), NOW_MS);
     let mut inputs = Vec::new();
-    test.shard.shared.transactions.take(&mut inputs);
+    test.shard.core.shared.transactions.take(&mut inputs);
     let [TransactionInput::Reserved(_, _, Ok(reserved))] = &inputs[..] else { panic!("{inputs:?}") };
     test.shard
         .handle(ShardInput::FinishCommit(vec![(id, QueueCommand::Commit(reserved[0].1.number))]), NOW_MS);
     assert_eq!((test.shard.transfers_due_ms(), response.get().is_none()), (Some(NOW_MS + 1000), true));
     // The messages never arrive, so the deletion fails.
-    test.shard.continue_deletions(NOW_MS + 1000);
+    test.shard.work_for_other_queues(NOW_MS + 1000);
     assert!(matches!(response.get(), Some(QueueResponse::Delete(Err(_)))) && test.shard.has_queue(id));
 }
 
@@ -543,14 +544,14 @@ fn assert_commit_keeps_messages(condition: DeleteCondition) {
     repeatable.parts[1].1.settlements.clear();
     assert_eq!(test.shard.commit_in_group(repeatable, NOW_MS), Err(CommitRefusal::Deleted(deleted)));
     assert_eq!(test.shard.commit_in_group(commit(&[deleted, other]), NOW_MS), Ok(()));
-    assert_eq!((test.counts(other), test.shard.slots[&other].queue.pending_commits()), ((1, 0), 1));
+    assert_eq!((test.counts(other), test.shard.core.slots[&other].queue.pending_commits()), ((1, 0), 1));
     test.shard.set_lease(LEADERSHIP, u64::MAX);
     for _ in 0..4 {
         test.round(NOW_MS);
-        test.shard.log.flush();
-        test.shard.log.synced(test.shard.log.last_index());
+        test.shard.core.log.flush();
+        test.shard.core.log.synced(test.shard.core.log.last_index());
     }
-    assert_eq!(test.shard.shared.statistics.deaths().undeliverable, 1);
+    assert_eq!(test.shard.core.shared.statistics.deaths().undeliverable, 1);
 }
 
 #[test]
@@ -575,10 +576,10 @@ fn a_node_finishes_the_deletion_of_a_closed_queue_only_when_the_closing_is_durab
     let close = QueueRequest::Delete(DeleteCondition { only_closes: true, ..DeleteCondition::default() });
     test.shard.handle(ShardInput::Request(id, close, ReplyTo::None), NOW_MS);
     test.round(NOW_MS);
-    assert!(test.shard.shared.metadata.is_empty());
-    test.shard.log.synced(test.shard.log.last_index());
+    assert!(test.shard.core.shared.metadata.is_empty());
+    test.shard.core.log.synced(test.shard.core.log.last_index());
     let mut inputs = Vec::new();
-    test.shard.shared.metadata.take(&mut inputs);
+    test.shard.core.shared.metadata.take(&mut inputs);
     assert!(matches!(inputs[..], [MetadataInput::QueueClosed(closed)] if closed == id));
 }
 
@@ -598,9 +599,9 @@ async fn a_queue_closes_only_when_it_has_sent_the_outcomes_of_its_transactions()
     let close = QueueRequest::Delete(DeleteCondition { only_closes: true, ..DeleteCondition::default() });
     test.shard.handle(ShardInput::Request(id, close, ReplyTo::None), NOW_MS);
     test.round(NOW_MS);
-    assert!(!test.shard.is_deleted(id));
+    assert!(!test.shard.core.is_deleted(id));
     assert!(test.shard.commit_in_group(Commit { token: 2, ..commit }, NOW_MS).is_err());
     test.shard.apply(id, QueueCommand::OutcomeSent { target, token: 1, is_logged: true }, NOW_MS);
     test.round(NOW_MS);
-    assert!(test.shard.is_deleted(id));
+    assert!(test.shard.core.is_deleted(id));
 }

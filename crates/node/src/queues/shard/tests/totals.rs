@@ -7,7 +7,8 @@ use crate::base::statistics::queues::Observer;
 fn observe(test: &mut TestShard, observer: Observer) -> (usize, u64) {
     let (shard, mut count) = (&mut test.shard, 0);
     loop {
-        let changes = shard.totals.take_changes(observer, false, &mut shard.slots, &shard.shared.clock);
+        let changes =
+            shard.core.totals.take_changes(observer, false, &mut shard.core.slots, &shard.core.shared.clock);
         count += changes.changed.len();
         if let Some(totals) = changes.totals {
             return (count, totals.groups.iter().map(|(.., sums)| sums.ready).sum());
@@ -39,5 +40,5 @@ fn the_lists_do_not_grow_although_no_request_asks_for_the_totals() {
         test.enqueue(id, 10, u64::MAX);
         observe(&mut test, Observer::Sampler);
     }
-    assert!(test.shard.totals.listed() <= Observer::COUNT);
+    assert!(test.shard.core.totals.listed() <= Observer::COUNT);
 }

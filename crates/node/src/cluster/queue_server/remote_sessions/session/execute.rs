@@ -78,11 +78,7 @@ impl RemoteSession {
 
     fn publish(&mut self, number: u64, queue: QueueId, request: QueueRequest, send: ToShard<'_>) {
         let count = request.result_count();
-        if count == 0 {
-            // An empty batch asks whether the earlier publishes have their places (`publisher/order.rs`). Until they are
-            // committed, the next leader could get them again, behind a message that was sent after this answer.
-            return self.progress.await_earlier_records(number);
-        }
+        debug_assert!(count > 0, "a batch has messages");
         let first = self.publishes.begin(number, count);
         self.progress.request_mark();
         let reply_to = if request.has_dead_letters() {

@@ -143,11 +143,6 @@ impl SessionProgress {
     /// Adds a request that is complete when the next log entry is synced.
     pub(super) fn await_log(&mut self, number: u64) {
         self.needs_mark = true;
-        self.await_earlier_records(number);
-    }
-
-    /// Completes a request that logs nothing itself when all records up to this round are durable.
-    pub(super) fn await_earlier_records(&mut self, number: u64) {
         self.unlogged.push(number);
     }
 
