@@ -21,6 +21,7 @@ use warren_core::broker::queue::{
     OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
 use warren_core::broker::source::Source;
+use warren_core::debug_unreachable;
 use warren_core::protocol::translation::{Credit, RetainedQuery};
 
 use crate::base::commit::{Commit, CommitRefusal};
@@ -434,6 +435,7 @@ impl ReplyTo {
 
     /// Returns the dead letters at these positions of a batch to their sources, because `target` has not stored them.
     pub(crate) fn refuse_dead_letters(&mut self, target: QueueId, batch: &Batch, positions: &[(u32, u32)]) {
+        // Only the messages of transfers have a source to return to.
         let Self::Tickets(tickets) = self else { return };
         if positions.is_empty() {
             return;
@@ -441,6 +443,7 @@ impl ReplyTo {
         let records: Vec<_> = batch::split_records(batch.records.clone()).collect();
         for at in positions.iter().flat_map(|(first, count)| *first..first.saturating_add(*count)) {
             let Some((ticket, record)) = tickets.get_mut(at as usize).zip(records.get(at as usize)) else {
+                debug_unreachable!("each refused dead letter has a ticket and a record");
                 break;
             };
             if let Some(ticket) = ticket.take() {

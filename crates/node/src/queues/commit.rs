@@ -28,6 +28,7 @@ use warren_core::broker::ids::{Home, QueueId, TargetQueue};
 use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
 use warren_core::broker::source::Source;
 use warren_core::broker::undeliverable::ObjectName;
+use warren_core::debug_unreachable;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_machine::sometimes;
 
@@ -153,6 +154,7 @@ async fn keep_messages(
 ) -> Result<(), AmqpError> {
     let (vhost, mut transfers) = (Arc::<str>::from(vhost), TaskTransfers::new(Source::Move));
     for QueuePart { target, name, part, .. } in queues {
+        // A part without a name only settles, and has no messages to keep.
         let Some(name) = name else { continue };
         for record in batch::split_records(part.batch.records.clone()) {
             transfers.add_missing(MissingCopy::of_commit(&vhost, target.id, name, record));
@@ -358,7 +360,10 @@ impl Places {
     async fn send(self, shared: &Shared) -> Result<(), Failure> {
         let mut sent = Vec::new();
         for (place, part) in self.0 {
-            let Some(queue) = part.first_queue() else { continue };
+            let Some(queue) = part.first_queue() else {
+                debug_unreachable!("each part of a commit has a queue");
+                continue;
+            };
             let (reply_to, response) = ReplyTo::requester();
             place.send(shared, queue, Box::new(part), reply_to);
             sent.push((queue, response));
@@ -440,7 +445,10 @@ impl Place {
 
     fn requeue(self, queues: &QueueMailboxes, requests: impl Iterator<Item = ShardInput>) {
         for request in requests {
-            let ShardInput::Request(queue, ..) = &request else { continue };
+            let ShardInput::Request(queue, ..) = &request else {
+                debug_unreachable!("a requeue is a request to a queue");
+                continue;
+            };
             let mailbox = self.remote.unwrap_or_else(|| queues.layout().local_shard(*queue));
             queues.all()[usize::from(mailbox)].push(request);
         }

@@ -24,8 +24,7 @@ use bytes::Bytes;
 use warren_core::broker::batch::{self, Message};
 use warren_core::broker::ids::TargetQueue;
 use warren_core::broker::role::QueueRole;
-use warren_core::broker::source::Source;
-use warren_core::broker::source::Storage;
+use warren_core::broker::source::{Source, Storage};
 use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::{ObjectName, Reason};
 
@@ -102,6 +101,7 @@ impl RoutedTransfers {
         queues: &[&Arc<QueueEntry>],
         bytes: u64,
     ) -> Result<(), RefusalReason> {
+        // A message without targets needs no room.
         let Some(first) = queues.first() else { return Ok(()) };
         let (account, count) = (resources.storage.of(&first.vhost), queues.len() as u64);
         let (copies, room_bytes) = if self.source.rules().storage == Storage::Moved {

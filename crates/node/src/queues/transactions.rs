@@ -22,6 +22,7 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::record::LogRecord;
 use warren_core::broker::queue::{QueueCommand, Reserved, record};
+use warren_core::debug_unreachable;
 use warren_machine::sometimes;
 use warren_storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
 
@@ -142,7 +143,9 @@ impl Transactions {
         shard: u16,
         reply: Result<Vec<(QueueId, Reserved)>, CommitRefusal>,
     ) {
-        let Some(commit) = self.reserving.get_mut(&number) else { return };
+        let Some(commit) = self.reserving.get_mut(&number) else {
+            return debug_unreachable!("a commit waits until all its shards have answered");
+        };
         match reply {
             Ok(reserved) => drop(commit.reserved.insert(shard, reserved)),
             Err(refusal) => commit.refusal = Some(refusal),

@@ -5,6 +5,7 @@ use crate::broker::batch::{self, Batch};
 use crate::broker::ids::{QueueId, TargetQueue};
 use crate::broker::maps::Map;
 use crate::broker::undeliverable::ObjectName;
+use crate::debug_unreachable;
 
 /// Size at which the buffer of a queue is followed by another one. A single buffer would be copied to a larger one
 /// again and again, and need up to three times the memory of its messages.
@@ -81,7 +82,7 @@ impl Transaction {
     pub fn append(&mut self, target: TargetQueue, persistent: bool, encode: impl FnOnce(&mut Vec<u8>)) {
         let Some(buffer) = self.index_by_queue.get(&target.id).and_then(|at| self.buffers.get_mut(*at))
         else {
-            return;
+            return debug_unreachable!("the transaction has accepted the queue");
         };
         if buffer.records.len() >= BUFFER_BYTES {
             buffer.full.push(std::mem::take(&mut buffer.records));

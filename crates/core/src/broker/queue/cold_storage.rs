@@ -4,6 +4,7 @@ use super::core::Core;
 use super::kinds::Kind;
 use super::read_ahead;
 use super::store::{ADOPT_BYTES, ChunkWrite, SEGMENT_MESSAGES_MAX, Segment, SegmentPosition, StoreState};
+use crate::debug_unreachable;
 
 /// Queues that use less memory are not spilled.
 pub const SPILL_BYTES_MIN: usize = 1024;
@@ -27,7 +28,10 @@ pub(super) fn checkpoint(core: &mut Core) -> Vec<ChunkWrite> {
     }
     let mut writes = Vec::new();
     for at in core.states.store.positions() {
-        let Some(segment) = core.states.store.get(at) else { break };
+        let Some(segment) = core.states.store.get(at) else {
+            debug_unreachable!("a position refers to a segment");
+            break;
+        };
         if is_durable && segment.needs_chunk_write() {
             writes.push(prepare_write(core, at));
         } else if segment.needs_descriptor_write() {
@@ -78,7 +82,10 @@ pub(super) fn spill(
         if core.memory_pressure == MemoryPressure::Normal && timed >= TIMED_MESSAGES_PER_SPILL {
             return writes;
         }
-        let Some(segment) = core.states.store.get(at) else { break };
+        let Some(segment) = core.states.store.get(at) else {
+            debug_unreachable!("a position refers to a segment");
+            break;
+        };
         timed += if segment.has_due_times() { segment.alive() } else { 0 };
         match segment.store_state() {
             StoreState::Stored => unload(core, at, now_ms),
@@ -122,6 +129,7 @@ fn seal_for_spill(core: &mut Core) -> bool {
 
 /// Records that a chunk was written.
 pub(super) fn chunk_stored(core: &mut Core, first: u64, spilling: bool, now_ms: u64) {
+    // The messages may have been settled while their chunk was written.
     let Some(at) = core.states.store.position_of_first(first) else { return };
     core.states.store.mark_stored(at);
     if spilling && !read_ahead::is_kept(core, at) {
@@ -149,11 +157,7 @@ fn unload(core: &mut Core, at: SegmentPosition, now_ms: u64) {
 
 /// Returns segments in the order in which they can be spilled: first the newest of the lowest priority,
 /// last the unacknowledged ones.
-pub(super) fn spill_candidates(
-    core: &mut Core,
-    kind: &mut Kind,
-    bytes_to_free: usize,
-) -> Vec<SegmentPosition> {
+pub(super) fn spill_candidates(core: &Core, kind: &mut Kind, bytes_to_free: usize) -> Vec<SegmentPosition> {
     if let Some(candidates) = kind.spill_candidates(&core.states, bytes_to_free) {
         return candidates;
     }

@@ -24,6 +24,7 @@ use crate::broker::ids::QueueId;
 use crate::broker::named::{Refusal, Request};
 use crate::broker::source::Source;
 use crate::broker::trace::Event;
+use crate::debug_unreachable;
 use crate::protocol::translation::Credit;
 
 /// Maximum number of messages that one command expires, counts or drops in addition to its own. This takes a
@@ -311,10 +312,10 @@ impl Queue {
             }
             Command::Synced => self.core.states.marks_synced(),
             Command::Enqueue(batch, source) => {
-                publishing::receive(&mut self.core, &mut self.kind, batch, source, now_ms, effects)
+                publishing::receive(&mut self.core, &mut self.kind, batch, source, now_ms, effects);
             }
             Command::Commit(number) => {
-                commits::commit(&mut self.core, &mut self.kind, number, now_ms, effects)
+                commits::commit(&mut self.core, &mut self.kind, number, now_ms, effects);
             }
             Command::Abort(number) => commits::abort(&mut self.core, number),
             Command::Forwarded(number, target) => {
@@ -337,17 +338,24 @@ impl Queue {
                 );
             }
             Command::SettleReturned(settlement, ranges) => {
-                settling::settle_returned(&mut self.core, &mut self.kind, settlement, ranges, now_ms, effects)
+                settling::settle_returned(
+                    &mut self.core,
+                    &mut self.kind,
+                    settlement,
+                    ranges,
+                    now_ms,
+                    effects,
+                );
             }
             Command::Consume(spec) => self.kind.add_consumer(&mut self.core, spec, now_ms, effects),
             Command::Suspend(consumer) => self.core.consumers.suspend(consumer),
             Command::Cancel(consumer) => self.kind.cancel_consumer(&mut self.core, consumer, now_ms),
             Command::ConsumerLost(consumer) => {
-                grace_period::lose_consumer(&mut self.core, &mut self.kind, consumer, now_ms)
+                grace_period::lose_consumer(&mut self.core, &mut self.kind, consumer, now_ms);
             }
             Command::RecoverDeliveries(..) if !self.core.are_deliveries_recovering => {}
             Command::RecoverDeliveries(consumer, ranges) => {
-                self.kind.recover_deliveries(&mut self.core, consumer, &ranges)
+                self.kind.recover_deliveries(&mut self.core, consumer, &ranges);
             }
             Command::DeliveriesRecovered => {
                 self.core.are_deliveries_recovering = false;
@@ -370,7 +378,7 @@ impl Queue {
             Command::ResumeDeadLetters => self.core.dead_letters.resume(),
             Command::DeadLettered(seqs, exit) => self.settle_dead_letters(seqs, exit, effects),
             Command::SettleClaimed(seqs, exit) => {
-                poison::settle_claimed(&mut self.core, &mut self.kind, &seqs, exit)
+                poison::settle_claimed(&mut self.core, &mut self.kind, &seqs, exit);
             }
             Command::ReleaseClaims(seqs) => poison::release_claims(&mut self.core, &seqs, effects),
             Command::ChunkLoaded(first, chunk) => self.chunk_loaded(first, &chunk, now_ms, effects),
@@ -459,6 +467,7 @@ impl Queue {
             let from = of_tenant.map_or(0, |(_, seq)| self.core.states.lanes().containing(seq).base());
             let delayed =
                 self.core.states.end_first_retry(from..next.map_or(u64::MAX, |(_, seq)| seq), effects);
+            // No message is ready, so the excess consists of reservations or of messages that are leaving.
             let Some((at, seq)) = delayed.or(next) else {
                 return;
             };
@@ -488,7 +497,9 @@ impl Queue {
         };
         read_ahead::note_load(&mut self.core, at, now_ms);
         let has_dead_letters = self.core.dead_letters.send_from_chunk(&self.core.states, at, effects);
-        let Some(segment) = self.core.states.store.get(at) else { return };
+        let Some(segment) = self.core.states.store.get(at) else {
+            return debug_unreachable!("the chunk has just been loaded into this segment");
+        };
         let has_requeued = self.core.states.requeued().has_any_in(first, segment.end());
         let stored = segment.store_state() == StoreState::Stored;
         self.core.states.record_segment_due_times(at);

@@ -11,6 +11,7 @@ use super::core::Core;
 use super::states::MessageStates;
 use super::store::{LARGE_SEGMENT_BYTES, Layout, SegmentPosition, to_usize};
 use super::{Effect, MemoryPressure};
+use crate::debug_unreachable;
 
 /// Number of chunks that are loaded before they are needed.
 const CHUNKS_READ_AHEAD: usize = 2;
@@ -197,7 +198,10 @@ impl MessageStates {
     /// Returns whether a whole segment is in memory. Requests its chunk if it is not.
     #[inline]
     pub(super) fn ensure_hot(&mut self, at: SegmentPosition, effects: &mut Vec<Effect>) -> bool {
-        let Some(segment) = self.store.get(at) else { return false };
+        let Some(segment) = self.store.get(at) else {
+            debug_unreachable!("a position refers to a segment");
+            return false;
+        };
         let is_hot = segment.is_hot();
         if !is_hot && !segment.is_loading() {
             effects.push(Effect::LoadChunk(segment.first()));

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use crate::broker::ids::{QueueId, TargetQueue};
 pub use crate::broker::queue::Settlement;
 use crate::broker::queue::{ConsumerId, SeqRange};
+use crate::debug_unreachable;
 
 /// Settled deliveries that may stay in the list before it is compacted.
 const SETTLED_BEFORE_CLEANUP: u64 = 1024;
@@ -140,7 +141,10 @@ impl Unacked {
         let unsettled = self.entries.iter_mut().filter(|entry| !entry.has_flag(SETTLED));
         for entry in unsettled.chain(self.uncommitted.iter_mut().map(|(entry, _)| entry)) {
             let old = entry.source_index();
-            let (Some(source), Some(index)) = (sources.get(old), new_indexes.get_mut(old)) else { continue };
+            let (Some(source), Some(index)) = (sources.get(old), new_indexes.get_mut(old)) else {
+                debug_unreachable!("each delivery has a source");
+                continue;
+            };
             let index = *index.get_or_insert_with(|| {
                 self.sources.push(*source);
                 u32::try_from(self.sources.len() - 1).unwrap_or(u32::MAX)
@@ -229,9 +233,13 @@ impl Unacked {
     /// acknowledgements of their tags are accepted and ignored, except [in a transaction](Self::returned_queue).
     pub fn requeue_from(&mut self, source: DeliverySource, settlement: Settlement) {
         let before = self.count;
+        // The source has no unsettled delivery on this channel.
         let Some(index) = self.sources.iter().position(|other| *other == source) else { return };
         for at in 0..self.entries.len() {
-            let Some(entry) = self.entries.get_mut(at) else { break };
+            let Some(entry) = self.entries.get_mut(at) else {
+                debug_unreachable!("the loop removes no delivery");
+                break;
+            };
             if entry.source_index() == index && !entry.has_flag(SETTLED | TIMED_OUT) {
                 let delivery = *entry;
                 entry.source |= TIMED_OUT;
@@ -417,7 +425,9 @@ impl Unacked {
     fn add_settled(&mut self, entry: UnackedDelivery, length: u64, settlement: Settlement) {
         self.freed_places += if entry.has_flag(OUTSIDE_PREFETCH) { 0 } else { length };
         let is_void = entry.has_flag(RETURNED) && !settlement.is_final();
-        let Some(source) = self.sources.get(entry.source_index()).copied() else { return };
+        let Some(source) = self.sources.get(entry.source_index()).copied() else {
+            return debug_unreachable!("each delivery has a source");
+        };
         // A queue must receive its settlements in order, because a freed prefetch place could let a message
         // overtake others.
         let mut open = self.settled.iter_mut().rev().take(SETTLEMENTS_SEARCHED_MAX);

@@ -13,6 +13,7 @@ use crate::protocol::translation::Credit;
 
 impl QueueConsumers {
     pub(in crate::broker::queue) fn set_credit(&mut self, id: ConsumerId, credit: Credit) {
+        // The consumer may have been cancelled.
         let Some((slot, consumer)) = self.find_mut(id) else { return };
         consumer.spec.credit = Some(credit);
         if credit.drains {
@@ -43,6 +44,7 @@ pub(in crate::broker::queue) fn finish_drains(core: &mut Core, kind: &Kind, effe
         let is_due = core.are_deliveries_recovering
             || core.consumers.can_receive(id) == Some(true)
                 && kind.has_slow_messages_for(core, id, is_loading);
+        // The consumer may have been cancelled since it asked.
         let Some((_, consumer)) = core.consumers.find_mut(id) else { continue };
         if consumer.prefetch_left() > 0 && (is_due || consumer.window_bytes <= 0) {
             core.consumers.add_drain(id);

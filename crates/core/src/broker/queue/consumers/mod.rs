@@ -31,6 +31,7 @@ use super::{Options, WaitReason};
 use crate::broker::arguments::{Partition, StreamConsumer};
 use crate::broker::ids::ConsumerId;
 use crate::broker::maps::Map;
+use crate::debug_unreachable;
 use crate::protocol::translation::Credit;
 
 /// Maximum number of entries for which memory is reserved at once.
@@ -369,7 +370,9 @@ impl QueueConsumers {
     /// Queues a consumer for its turn if it can receive messages.
     fn wake(&mut self, slot: usize) {
         let may_receive = self.is_active(slot);
-        let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
+        let Some(Some(consumer)) = self.slots.get_mut(slot) else {
+            return debug_unreachable!("only the slots of consumers are woken");
+        };
         if may_receive && !consumer.in_ring && consumer.has_capacity() {
             consumer.in_ring = true;
             self.turns.push(slot, consumer.spec.priority);
@@ -380,8 +383,11 @@ impl QueueConsumers {
     /// consumer continues, because its consumers take turns across queues.
     #[inline]
     pub(super) fn release(&mut self, id: ConsumerId, count: u64) {
+        // Messages can be settled after their consumer was cancelled, and those of `basic.get` never had one.
         let Some(slot) = self.by_id.get(&id).copied() else { return };
-        let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
+        let Some(Some(consumer)) = self.slots.get_mut(slot) else {
+            return debug_unreachable!("each ID refers to a used slot");
+        };
         if count > 0 && consumer.unacked > 0 {
             consumer.pace.settle(self.progress, count);
             self.progress.settled += count;
@@ -409,6 +415,7 @@ impl QueueConsumers {
     }
 
     pub(super) fn set_prefetch(&mut self, id: ConsumerId, prefetch: u16) {
+        // The consumer may have been cancelled.
         let Some((slot, consumer)) = self.find_mut(id) else { return };
         consumer.spec.prefetch = prefetch;
         self.wake(slot);
@@ -436,6 +443,7 @@ impl QueueConsumers {
 
     /// Refills the window after bytes were written to the consumer's socket.
     pub(super) fn refill_window(&mut self, id: ConsumerId, bytes: u64) {
+        // The consumer may have been cancelled.
         let Some((slot, consumer)) = self.find_mut(id) else { return };
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         consumer.window_bytes = consumer.window_bytes.saturating_add(bytes);
@@ -502,9 +510,12 @@ impl QueueConsumers {
     /// `served`.
     pub(super) fn serve(&mut self, source: &mut impl MessageSource, hint: u64, served: &mut Vec<usize>) {
         while !source.is_empty() {
+            // No consumer has capacity.
             let Some(slot) = self.next_ready() else { return };
             let is_alone = self.turns.is_alone() && self.turns.first() == Some(slot);
-            let Some(Some(consumer)) = self.slots.get_mut(slot) else { return };
+            let Some(Some(consumer)) = self.slots.get_mut(slot) else {
+                return debug_unreachable!("only the slots of consumers have turns");
+            };
             let ConsumerSpec { no_ack, priority, .. } = consumer.spec;
             let max = if is_alone { consumer.prefetch_left().min(self.throttle.room(no_ack)) } else { 1 };
             if consumer.pending.is_empty() {
@@ -533,7 +544,10 @@ impl QueueConsumers {
         source: &mut impl MessageSource,
     ) -> Vec<DeliveryEntry> {
         let now = self.progress;
-        let Some((slot, consumer)) = self.find_mut(id) else { return Vec::new() };
+        let Some((slot, consumer)) = self.find_mut(id) else {
+            debug_unreachable!("a reader takes its turn only while its consumer can receive");
+            return Vec::new();
+        };
         consumer.take(consumer.prefetch_left(), source, now);
         self.take_pending(slot).map(|(_, entries)| entries).unwrap_or_default()
     }

@@ -1,6 +1,7 @@
 //! Round-robin order of consumers: one ring of slots for each consumer priority. Turns need neither searches
 //! nor allocations.
 
+use crate::debug_unreachable;
 /// Each slot is in at most one ring.
 #[derive(Debug, Default)]
 pub(in crate::broker::queue) struct Turns {
@@ -85,7 +86,9 @@ impl Turns {
     }
 
     pub(in crate::broker::queue) fn remove(&mut self, slot: usize, priority: i32) {
-        let Ok(at) = self.rings.binary_search_by(|ring| priority.cmp(&ring.priority)) else { return };
+        let Ok(at) = self.rings.binary_search_by(|ring| priority.cmp(&ring.priority)) else {
+            return debug_unreachable!("a consumer that has a turn is in the ring of its priority");
+        };
         let Link { next, previous } = self.links[slot];
         if next == slot {
             self.rings.remove(at);

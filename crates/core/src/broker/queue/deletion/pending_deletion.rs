@@ -53,6 +53,7 @@ pub(in crate::broker::queue) fn give_up_leftovers(core: &mut Core, now_ms: u64, 
             return;
         }
         let next = core.states.next_ready().or_else(|| core.states.end_first_retry(0..u64::MAX, effects));
+        // All leftovers have been handed over.
         let Some((_, seq)) = next else { return };
         core.dead_letters.remove_ready(&mut core.states, seq, DeathReason::QueueExpired, effects);
     }

@@ -16,6 +16,7 @@ use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Segment, SegmentPosition, to_usize};
 use crate::broker::role::QueueRole;
 use crate::broker::seq_set::SeqSet;
+use crate::debug_unreachable;
 
 /// Maximum number of a queue's dead letters and delayed messages that are in flight to their targets.
 pub(in crate::broker::queue) const DEAD_LETTERS_IN_FLIGHT_MAX: usize =
@@ -104,7 +105,9 @@ impl PendingDeadLetters {
     }
 
     fn pop(&mut self) {
-        let Some(run) = self.runs.front_mut() else { return };
+        let Some(run) = self.runs.front_mut() else {
+            return debug_unreachable!("callers have just read the first dead letter");
+        };
         self.count -= 1;
         run.first += 1;
         run.length -= 1;

@@ -18,6 +18,7 @@ use crate::broker::queue::store::{
     BitSet, DueIndex, DuePosition, DueTime, Segment, SegmentPosition, records_in_part, to_usize,
 };
 use crate::broker::queue::{Effect, MemoryPressure};
+use crate::debug_unreachable;
 
 /// Messages are loaded at the latest this time before they are due.
 pub(in crate::broker::queue) const LOAD_AHEAD_MS: u64 = 5000;
@@ -174,6 +175,7 @@ impl<'r> DueSearch<'r> {
         let chunk = &self.request.chunks[index];
         let mut after_part = (0, 0);
         for (position, record) in records {
+            // A chunk may also contain messages without a due time.
             let Some(due_at_ms) = batch::read(record).and_then(|(message, _)| message.due_at_ms) else {
                 continue;
             };
@@ -254,7 +256,9 @@ impl<'r> DueSearch<'r> {
 impl DueAdvance {
     fn apply(self, states: &mut MessageStates) {
         let Self { first, from, to, record } = self;
+        // The messages may have been settled while they were read.
         let Some(at) = states.store.position_of_first(first) else { return };
+        // The whole chunk may have been loaded in the meantime, with all its due times.
         let Some(segment) = states.store.get(at).filter(|segment| !segment.is_hot()) else { return };
         // A message that is not ready is loaded with its chunk when it is requeued.
         let record = record.filter(|_| states.is_ready(from.due.1));
@@ -376,7 +380,9 @@ impl DueLoading {
         window: &[u64],
         now_ms: u64,
     ) {
-        let Some(segment) = states.store.get(at) else { return };
+        let Some(segment) = states.store.get(at) else {
+            return debug_unreachable!("a position refers to a segment");
+        };
         // If the segment is a window already, only its index knows the due times of the other messages.
         let unloaded = segment.next_unloaded().unwrap_or(DuePosition::END);
         let keep_until = self.keep_until(memory_pressure, now_ms);
@@ -444,7 +450,10 @@ impl DueLoading {
         let kept = loaded.iter().take_while(fits).count().max(1);
         for (due, _) in loaded.iter().skip(kept) {
             states.due_times.remove(*due);
-            let Some(at) = states.store.position(due.1) else { continue };
+            let Some(at) = states.store.position(due.1) else {
+                debug_unreachable!("a loaded message is in a segment");
+                continue;
+            };
             let position = states.store.get(at).map_or(0, |segment| segment.position(due.1));
             states.store.change_due_index(at, |index| index.release_record(position, *due));
         }

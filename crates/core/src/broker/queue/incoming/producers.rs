@@ -16,6 +16,7 @@ use crate::broker::queue::store::{Change, Producer, Producers};
 use crate::broker::queue::{Effect, Notice};
 use crate::broker::report_timer::ReportTimer;
 use crate::broker::source::Source;
+use crate::debug_unreachable;
 use crate::protocol::{properties, table};
 
 /// A range is reported when it has been missing for this time.
@@ -286,7 +287,10 @@ pub(in crate::broker::queue) fn add_sequence_changes(
                 at_ms: now_ms,
             });
         }
-        let Some(Change::Sequences { numbers, duplicates, .. }) = changes.last_mut() else { continue };
+        let Some(Change::Sequences { numbers, duplicates, .. }) = changes.last_mut() else {
+            debug_unreachable!("the change for this producer has just been added");
+            continue;
+        };
         match (verdict, numbers.last_mut()) {
             (Verdict::RepeatedNumber, _) => *duplicates += 1,
             (Verdict::Full | Verdict::AboveShare | Verdict::NoRoom | Verdict::TooManyProducers, _) => {}

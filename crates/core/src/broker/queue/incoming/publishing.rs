@@ -33,7 +33,7 @@ pub(in crate::broker::queue) fn receive(
             enqueue_committed(core, kind, source, key, batch, now_ms, effects);
         }
         Source::Migration { requeues } => {
-            migration::enqueue_migrated(core, kind, &batch, requeues, now_ms, effects)
+            migration::enqueue_migrated(core, kind, &batch, requeues, now_ms, effects);
         }
         Source::Restore { first_offset: None } => enqueue_restored(core, kind, batch, now_ms, effects),
         // A stream has taken an offset that it can use out of the command.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use crate::broker::batch;
 use crate::broker::queue::core::Core;
+use crate::debug_unreachable;
 
 use crate::broker::exit::Exit;
 use crate::broker::queue::states::DeliveredSpan;
@@ -27,6 +28,7 @@ pub(super) fn serve(core: &mut Core, effects: &mut Vec<Effect>) {
 #[inline(never)]
 fn deliver_ready(core: &mut Core, effects: &mut Vec<Effect>) {
     while core.states.ready() > 0 && core.consumers.next_ready().is_some() {
+        // The ready messages may have to wait for older ones, which a migration still brings.
         let Some((at, seq)) = core.states.next_deliverable(&core.options) else { return };
         if !core.states.ensure_in_memory(at, seq, effects) {
             return;
@@ -72,7 +74,9 @@ fn send_deliveries(
     served: &[usize],
     effects: &mut Vec<Effect>,
 ) {
-    let Some(segment) = core.states.store.get(at) else { return };
+    let Some(segment) = core.states.store.get(at) else {
+        return debug_unreachable!("a position refers to a segment");
+    };
     // An open segment would copy the records, which the publisher's batch still has.
     let is_whole_batch = |(end, records): &mut (u64, Bytes)| {
         segment.is_open()
@@ -89,11 +93,15 @@ fn send_deliveries(
     let (before, several) = (effects.len(), served.len() > 1);
     let mut no_ack = Vec::new();
     for slot in served {
-        let Some((spec, mut entries)) = core.consumers.take_pending(*slot) else { continue };
+        let Some((spec, mut entries)) = core.consumers.take_pending(*slot) else {
+            debug_unreachable!("a served slot has a consumer");
+            continue;
+        };
         let (id, is_no_ack) = (spec.id, spec.no_ack);
         let shows_requeues = u16::from(core.options.shows_requeues());
         for entry in &mut entries {
-            (entry.offset, entry.requeues) = (entry.offset - span.from, entry.requeues * shows_requeues);
+            entry.offset -= span.from;
+            entry.requeues *= shows_requeues;
         }
         if is_no_ack && !all_no_ack {
             no_ack.extend(entries.iter().map(|entry| entry.seq));
@@ -165,6 +173,7 @@ pub(in crate::broker::queue) fn answer_get(
     let segment = core.states.store.get(at);
     let Some((segment, record)) = segment.and_then(|segment| Some((segment, segment.share_record(seq)?)))
     else {
+        debug_unreachable!("callers have checked that the message is in memory");
         return effects.push(Effect::ReplyToGet(GetReply::Empty));
     };
     let first = segment.first();
@@ -192,11 +201,12 @@ fn sort_by_queue_order(effects: &mut Vec<Effect>, from: usize) {
             data = Some(delivery.data);
         }
     }
+    // No consumer has got a message.
     let Some(data) = data else { return };
     all.sort_unstable_by_key(|(entry, _)| entry.seq);
     for run in all.chunk_by(|(_, one), (_, other)| one == other) {
-        let Some((_, consumer)) = run.first() else { continue };
+        let (_, consumer) = run[0];
         let entries = run.iter().map(|(entry, _)| *entry).collect();
-        effects.push(Effect::Deliver(Delivery { consumer: *consumer, data: data.clone(), entries }));
+        effects.push(Effect::Deliver(Delivery { consumer, data: data.clone(), entries }));
     }
 }

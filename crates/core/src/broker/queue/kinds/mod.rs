@@ -32,6 +32,7 @@ use crate::broker::queue::migration;
 use crate::broker::queue::transactions::{commits, promises};
 use crate::broker::role::QueueRole;
 use crate::broker::trace::Event;
+use crate::debug_unreachable;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
 use keyed::{Groups, KeyedDelivery, Tenants, is_stalled};
@@ -153,10 +154,10 @@ impl Kind {
         }
         core.consumers.begin_round(core.states.unacked());
         match self {
-            Kind::InOrder => in_order::serve(core, effects),
-            Kind::Keyed(keyed) => keyed.serve(core, effects),
+            Self::InOrder => in_order::serve(core, effects),
+            Self::Keyed(keyed) => keyed.serve(core, effects),
             // The readers of a stream take their turns once, at the end of the command.
-            Kind::Stream(_) | Kind::Waiting(_) => {}
+            Self::Stream(_) | Self::Waiting(_) => {}
         }
     }
 
@@ -164,20 +165,20 @@ impl Kind {
     pub(super) fn expire_ready(&mut self, core: &mut Core, seq: u64, now_ms: u64, effects: &mut Vec<Effect>) {
         match self {
             _ if !core.states.is_ready(seq) => {}
-            Kind::Waiting(_) if core.options.role == QueueRole::HalfMessages => {
+            Self::Waiting(_) if core.options.role == QueueRole::HalfMessages => {
                 half_messages::check(core, self, seq, now_ms, effects);
             }
-            Kind::Waiting(_) => {
+            Self::Waiting(_) => {
                 if core.options.replicated {
                     waiting::log_release(core, seq);
                 }
                 core.dead_letters.remove_ready(&mut core.states, seq, DeathReason::Due, effects);
             }
-            Kind::InOrder | Kind::Keyed(_) => {
+            Self::InOrder | Self::Keyed(_) => {
                 core.states.trace(&core.options, Event::Expired, seq, effects);
                 core.dead_letters.remove_ready(&mut core.states, seq, DeathReason::Expired, effects);
             }
-            Kind::Stream(_) => debug_assert!(false, "only retention removes messages from a stream"),
+            Self::Stream(_) => debug_unreachable!("only retention removes messages from a stream"),
         }
     }
 
@@ -253,8 +254,8 @@ impl Kind {
     ) -> bool {
         core.may_deliver()
             && match self {
-                Kind::Stream(stream) => stream.is_behind(id, &core.states),
-                Kind::Keyed(keyed) if keyed.has_more() => true,
+                Self::Stream(stream) => stream.is_behind(id, &core.states),
+                Self::Keyed(keyed) if keyed.has_more() => true,
                 _ => {
                     core.states.ready() > 0
                         && (core.has_overdue_messages
@@ -272,7 +273,7 @@ impl Kind {
         to_unix_ms: &dyn Fn(u64) -> u64,
     ) -> Option<Box<FeatureStats>> {
         let (options, states) = (&core.options, &core.states);
-        let failed = if let Kind::Waiting(failed) = self { Some(&**failed) } else { None };
+        let failed = if let Self::Waiting(failed) = self { Some(&**failed) } else { None };
         core.has_features().then(|| {
             Box::new(FeatureStats {
                 stream: self.stream().map(|stream| stream.stats(states, to_unix_ms)),

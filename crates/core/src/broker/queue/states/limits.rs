@@ -4,6 +4,7 @@
 //! the queue has such a limit.
 
 use super::{MessageStates, remove_due_time};
+use crate::debug_unreachable;
 
 use crate::broker::arguments::Overflow;
 use crate::broker::batch::{self, Batch};
@@ -151,7 +152,10 @@ impl MessageStates {
         first: u64,
         mut max: u64,
     ) -> u64 {
-        let Some(segment) = self.store.get(at) else { return 0 };
+        let Some(segment) = self.store.get(at) else {
+            debug_unreachable!("a position refers to a segment");
+            return 0;
+        };
         let uncounted_below = self.marks_of(at.lane).uncounted_below;
         let next_withheld = self.withheld.range(first..).next().copied();
         let end = next_withheld.unwrap_or(u64::MAX).min(segment.end());
@@ -234,7 +238,10 @@ impl MessageStates {
 
     /// Counts bodies in one segment. Returns how many more messages this step may count.
     fn count_bodies_in(&mut self, at: SegmentPosition, left: u64) -> u64 {
-        let Some(segment) = self.store.get(at) else { return 0 };
+        let Some(segment) = self.store.get(at) else {
+            debug_unreachable!("a position refers to a segment");
+            return 0;
+        };
         let end = self.marks_of(at.lane).uncounted_below.min(segment.end());
         let from = end.saturating_sub(left).max(segment.first());
         let counted = (from..end).filter(|seq| self.is_ready(*seq) || self.retries.contains(*seq));

@@ -39,6 +39,7 @@ use super::{Effect, MessageState, Options, SeqRange};
 use crate::broker::batch::{self, Batch};
 use crate::broker::exit::{Exit, MessageFlow};
 use crate::broker::trace::Event;
+use crate::debug_unreachable;
 use cursors::Cursors;
 use limits::Limits;
 pub(super) use order::DeliveredSpan;
@@ -332,7 +333,9 @@ impl MessageStates {
 
     /// Records the due time of a requeued message. Requests its chunk if the message is not in memory.
     pub(super) fn record_due_time(&mut self, seq: u64, effects: &mut Vec<Effect>) {
-        let Some(at) = self.store.position(seq) else { return };
+        let Some(at) = self.store.position(seq) else {
+            return debug_unreachable!("a ready message is in a segment");
+        };
         let Some(segment) = self.store.get(at).filter(|segment| segment.has_due_times()) else { return };
         if segment.record(seq).is_some() || self.ensure_hot(at, effects) {
             let due_at_ms = self.store.get(at).and_then(|segment| segment.message(seq)?.due_at_ms);
@@ -342,7 +345,9 @@ impl MessageStates {
 
     /// Records the due times of all ready messages in a loaded segment.
     pub(super) fn record_segment_due_times(&mut self, at: SegmentPosition) {
-        let Some(segment) = self.store.get(at) else { return };
+        let Some(segment) = self.store.get(at) else {
+            return debug_unreachable!("a position refers to a segment");
+        };
         let due_times = segment.due_times().filter(|(_, seq)| self.is_ready(*seq)).collect::<Vec<_>>();
         self.due_times.extend(due_times);
     }

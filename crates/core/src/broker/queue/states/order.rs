@@ -291,6 +291,7 @@ impl MessageStates {
 
     /// Drops delivered messages from memory if the cold store has them.
     pub(in crate::broker::queue) fn unload_behind_cursor(&mut self, options: &Options, first: u64) {
+        // The segment is gone if its messages needed no acknowledgement.
         let Some(at) = self.store.position_of_first(first) else { return };
         let cursor = self.marks_of(at.lane).cursor;
         let can_unload = self.store.get(at).is_some_and(|segment| {

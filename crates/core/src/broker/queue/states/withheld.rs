@@ -104,6 +104,7 @@ impl MessageStates {
 
     pub(in crate::broker::queue) fn release_claims(&mut self, seqs: &[u64], effects: &mut Vec<Effect>) {
         for seq in seqs.iter().copied() {
+            // A claim ends with its leader, or when the message is settled.
             let Some(Claim { was_delivered, undoes_release }) = self.claims.remove(&seq) else { continue };
             if undoes_release {
                 self.store.record(&Change::Retain(seq));

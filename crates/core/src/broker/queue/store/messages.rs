@@ -143,6 +143,7 @@ impl Store {
     /// has not covered its numbers.
     pub(super) fn note_replayed(&mut self, first: u64, count: u32, was_open: bool) -> bool {
         let is_valid = |end: &u64| count > 0 && self.lanes.is_single_lane(first, *end);
+        // The record comes from the disk or from another node, so its numbers are checked.
         let Some(end) = first.checked_add(count.into()).filter(is_valid) else { return false };
         let lane = self.lanes.lane_or_new(first);
         let lane = self.lanes.get_mut(lane);

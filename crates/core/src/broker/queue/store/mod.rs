@@ -80,6 +80,7 @@ pub use tables::CommitKey;
 pub(super) use tables::{Forward, Layout, Promise, StoredOffset, StoredReader, Tables};
 
 use crate::broker::batch;
+use crate::debug_unreachable;
 use names::NameIndex;
 
 /// Consecutive message numbers: the first and the count.
@@ -251,6 +252,7 @@ impl Store {
     /// Applies and returns the changes of a reservation. Settlements are left to the leader, which counts them.
     pub(super) fn commit(&mut self, stamp: u64) -> Vec<Change> {
         let Some(Reservation { mut changes, is_logged, .. }) = self.take_reservation(stamp) else {
+            debug_unreachable!("only a reserved transaction is committed");
             return Vec::new();
         };
         changes.retain(|change| !matches!(change, Change::Settle(_)));

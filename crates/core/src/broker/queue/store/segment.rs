@@ -11,6 +11,7 @@ use super::due_index::{DueIndex, DuePosition};
 use super::names::SegmentNames;
 use super::requeues::Requeues;
 use crate::broker::batch;
+use crate::debug_unreachable;
 
 /// An open segment is sealed at this size at the latest.
 pub(crate) const SEGMENT_BYTES_MAX: usize = 256 * 1024;
@@ -279,7 +280,9 @@ impl Segment {
     /// Copies a batch to the end of an open segment.
     #[inline]
     pub(super) fn append(&mut self, records: &[u8]) {
-        let SegmentData::Open(bytes) = &mut self.data else { return };
+        let SegmentData::Open(bytes) = &mut self.data else {
+            return debug_unreachable!("only an open segment has room");
+        };
         let base = bytes.len();
         bytes.extend_from_slice(records);
         self.index(records, base);
@@ -319,7 +322,9 @@ impl Segment {
     /// Empties an open segment whose messages are all settled, and keeps a little memory for the next ones.
     #[inline]
     pub(super) fn reuse(&mut self, first: u64) {
-        let SegmentData::Open(bytes) = &mut self.data else { return };
+        let SegmentData::Open(bytes) = &mut self.data else {
+            return debug_unreachable!("only an open segment is reused");
+        };
         let mut bytes = std::mem::take(bytes);
         let mut offsets = std::mem::take(&mut self.offsets);
         bytes.clear();

@@ -26,6 +26,7 @@ use crate::broker::queue::{
 use crate::broker::role::QueueRole;
 use crate::broker::source::Source;
 use crate::broker::undeliverable::ObjectName;
+use crate::debug_unreachable;
 
 const NO_ROOM: &str = "has no room: its vhost has reached max-stored-bytes, or at-least-once dead letters use up its \
                        length limit";
@@ -227,7 +228,9 @@ pub(in crate::broker::queue) fn commit(
     now_ms: u64,
     effects: &mut Vec<Effect>,
 ) {
-    let Some(commit) = take_commit(core, number) else { return };
+    let Some(commit) = take_commit(core, number) else {
+        return debug_unreachable!("only a reserved transaction is committed");
+    };
     // A requeued message comes before a copy that follows it, unless it has expired. New messages are added after the
     // expiry, because with a time to live of 0 they may still be delivered at once.
     apply_settlements(core, kind, commit.settlements.iter().filter(|it| !it.is_final()), now_ms, effects);

@@ -25,6 +25,7 @@ use crate::broker::queue::core::Core;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, SegmentPosition};
 use crate::broker::queue::{ConsumerId, ConsumerSpec, Effect, LastReader, SeqRange, Settlement};
+use crate::debug_unreachable;
 use names::Names;
 pub use names::OffsetInfo;
 use reader::Reader;
@@ -113,7 +114,9 @@ impl Stream {
         now_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(arguments) = spec.stream.take() else { return };
+        let Some(arguments) = spec.stream.take() else {
+            return debug_unreachable!("the consumer of a stream has stream arguments");
+        };
         let (id, offset, name) = (spec.id, offset_of(&core.states, arguments.start), arguments.name.clone());
         if !matches!(arguments.start, StreamStart::TimeMs(_)) {
             effects.push(Effect::StreamPosition(id, offset));
@@ -146,6 +149,7 @@ impl Stream {
         now_ms: u64,
     ) {
         let requeues = !settlement.is_final();
+        // The reader is gone if its consumer was cancelled. A stream keeps its messages anyway.
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let count = reader.settle(ranges, requeues);
         reader.log_passed(core);
@@ -208,6 +212,7 @@ impl Stream {
             && may_deliver
             && let Some(id) = self.turns.pop_front()
         {
+            // The consumer may have been cancelled since it got its turn.
             let Some(reader) = self.readers.get_mut(&id) else { continue };
             let turn = reader.take_turn(core, end, effects);
             self.missed += turn.missed;

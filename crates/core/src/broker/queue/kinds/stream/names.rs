@@ -22,6 +22,7 @@ use crate::broker::queue::kinds::holders;
 use crate::broker::queue::states::MessageStates;
 use crate::broker::queue::store::{Change, StoredOffset, Tables};
 use crate::broker::queue::{CommitSettlement, ConsumerId, ConsumerSpec, OperationResult, SeqRange};
+use crate::debug_unreachable;
 
 /// Changed offsets are stored after this time.
 const STORE_DELAY_MS: u64 = 200;
@@ -194,7 +195,9 @@ impl Stream {
         let (old, new) = (state.active, of_partition.or_else(|| candidates.next().map(|member| member.id)));
         if let Some(id) = old.filter(|_| old != new) {
             let is_cancelled = core.consumers.can_receive(id).is_none();
-            let Some(reader) = self.readers.get_mut(&id) else { return };
+            let Some(reader) = self.readers.get_mut(&id) else {
+                return debug_unreachable!("the active consumer of a name has a reader");
+            };
             reader.set_paused(true);
             // A worker that leaves still settles its messages, and the next one of a partition must not repeat them.
             let may_repeat = is_cancelled
@@ -243,7 +246,9 @@ impl Stream {
     }
 
     fn store_offset(&self, core: &mut Core, name: &str, id: ConsumerId, now_ms: u64) {
-        let Some(offset) = self.readers.get(&id).map(|reader| reader.offset_after(&[])) else { return };
+        let Some(offset) = self.readers.get(&id).map(|reader| reader.offset_after(&[])) else {
+            return debug_unreachable!("the active consumer of a name has a reader");
+        };
         let is_current =
             |stored: StoredOffset| stored.offset >= offset && now_ms < stored.used_ms + CLEANUP_INTERVAL_MS;
         if !core.states.store.tables().stored_offset(name).is_some_and(is_current) {

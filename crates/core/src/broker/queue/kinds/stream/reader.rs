@@ -9,6 +9,7 @@ use crate::broker::queue::core::Core;
 use crate::broker::queue::store::{Change, Segment, SegmentPosition, StoredReader};
 use crate::broker::queue::{ConsumerId, Delivery, DeliveryEntry, Effect, Notice, SeqRange};
 use crate::broker::seq_set::SeqSet;
+use crate::debug_unreachable;
 
 #[derive(Debug)]
 pub(super) struct Reader {
@@ -214,7 +215,10 @@ impl Reader {
         redelivered: bool,
         effects: &mut Vec<Effect>,
     ) -> u64 {
-        let Some(segment) = core.states.store.get(at) else { return range.start };
+        let Some(segment) = core.states.store.get(at) else {
+            debug_unreachable!("a position refers to a segment");
+            return range.start;
+        };
         let (next, end) = (range.start, range.end.min(segment.end()));
         let mut source = Matches {
             segment,

@@ -15,6 +15,7 @@ use crate::broker::queue::store::{Change, NameHash};
 use crate::broker::queue::{DeathReason, Effect, Notice, OperationResult};
 use crate::broker::report_timer::ReportTimer;
 use crate::broker::{batch, named};
+use crate::debug_unreachable;
 use crate::protocol::properties;
 
 /// Due time of messages in doubt.
@@ -85,12 +86,15 @@ pub(in crate::broker::queue) fn check(
     now_ms: u64,
     effects: &mut Vec<Effect>,
 ) {
+    // The message is not in memory. It becomes due again when its chunk has been loaded.
     let Some(record) = core.states.store.segment_of(seq).and_then(|segment| segment.share_record(seq)) else {
         return core.states.record_due_time(seq, effects);
     };
     let Some(((half, _), settings)) = batch::read(&record).zip(core.options.features().transactions.as_ref())
     else {
-        return;
+        return debug_unreachable!(
+            "a half message is a valid record in the queue of a transactional exchange"
+        );
     };
     let checks = batch::checks(&record).unwrap_or(0);
     if settings.check_queue.is_some() && u64::from(checks) < settings.checks_max {
@@ -141,7 +145,10 @@ pub(in crate::broker::queue) fn check_now(
 /// Returns a committed message as a delayed one. In the exchange that it was published to, it may have an
 /// `x-delay-id` and replace others. Its publisher may have no permission for other exchanges.
 pub(in crate::broker::queue) fn delay_committed(core: &mut Core, batch: &Batch) -> Batch {
-    let Some((mut message, _)) = batch::read(&batch.records) else { return Batch::default() };
+    let Some((mut message, _)) = batch::read(&batch.records) else {
+        debug_unreachable!("a committed half message is a valid record");
+        return Batch::default();
+    };
     let is_own = core.options.name.as_bytes() == message.exchange;
     message.role = match named::delay_intent(properties::headers(message.header)) {
         Ok(Intent::Store(role)) if is_own => role,

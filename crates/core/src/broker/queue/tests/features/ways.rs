@@ -42,7 +42,7 @@ fn migrated_messages_meet_the_checks_of_the_table() {
         let message = Numbered::new(0).with_text(DEFAULT_HEADER, 0).with_text("x-producer-name", 0);
         let batch = stored.batch([message.with("x-sequence-number", &AMQPValue::LongInt(1))]);
         (0..2).for_each(|_| {
-            stored.apply(QueueCommand::Enqueue(batch.clone(), Source::Migration { requeues: 0 }))
+            stored.apply(QueueCommand::Enqueue(batch.clone(), Source::Migration { requeues: 0 }));
         });
         let outcome = match (
             stored.queue.counts().ready,

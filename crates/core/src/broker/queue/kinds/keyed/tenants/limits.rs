@@ -210,6 +210,7 @@ impl TenantLimits {
 
     /// `owner` is the tenant of the message's lane, unless that is shared.
     pub(super) fn end_delivery(&mut self, owner: Option<TenantId>, seq: u64) {
+        // A delivery from the shared lane has a known tenant only if it was counted.
         let Some(tenant) = owner.or_else(|| self.holders.remove(&seq)) else { return };
         self.parked.settled.extend(self.parked.awaiting_settlement.take(&tenant));
         match self.unacked.get_mut(&tenant) {
