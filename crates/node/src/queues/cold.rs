@@ -276,7 +276,9 @@ pub(crate) struct ColdLink {
 
 impl ColdLink {
     pub(crate) fn store_spilled(&mut self, queue: QueueId, chunks: Vec<ChunkWrite>) {
-        chunks.into_iter().for_each(|chunk| self.store_chunk(queue, chunk, true));
+        for chunk in chunks {
+            self.store_chunk(queue, chunk, true);
+        }
     }
 
     fn store_chunk(&mut self, queue: QueueId, chunk: ChunkWrite, is_spilled: bool) {

@@ -293,7 +293,9 @@ impl TaskTransfers {
 
     /// Sends the messages without a wait, for a caller that has its own back-pressure.
     pub(crate) fn send_now(&mut self, queues: &QueueMailboxes) {
-        self.batches.take().into_iter().for_each(|batch| batch.send(queues));
+        for batch in self.batches.take() {
+            batch.send(queues);
+        }
         for (copy, ticket) in self.missing.drain(..) {
             let shard = &queues.all()[usize::from(queues.layout().local_shard(copy.target))];
             shard.push(ShardInput::Keep(copy, ticket));

@@ -162,7 +162,9 @@ impl Queue {
     pub fn distrust_high_water_marks(&mut self, now_ms: u64) {
         self.core.states.assume_delivered();
         self.core.dead_letters.sent_until_ms = now_ms + CLOCK_DIFFERENCE_MS;
-        self.core.pending_start.iter_mut().for_each(|start| start.are_marks_in_doubt = true);
+        if let Some(start) = &mut self.core.pending_start {
+            start.are_marks_in_doubt = true;
+        }
     }
 
     /// Does the part of a leader's start that changes the store or has effects.
@@ -171,7 +173,9 @@ impl Queue {
         // Transient messages are gone after a restart, and others after a salvage, without a settlement in the log.
         let store = &mut self.core.states.store;
         let lost: Vec<_> = store.tables().messages().filter(|seq| !store.is_alive(*seq)).collect();
-        lost.into_iter().for_each(|seq| store.record(&Change::Settle((seq, 1))));
+        for seq in lost {
+            store.record(&Change::Settle((seq, 1)));
+        }
         if start.are_marks_in_doubt {
             self.core.log_known_marks(now_ms);
         }

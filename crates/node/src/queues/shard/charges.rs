@@ -52,7 +52,8 @@ impl Meter {
     }
 
     fn measure(&mut self, queue: &Queue) {
-        (self.measured_bytes, self.measured_growth) = (queue.stored_bytes(), queue.growth());
+        self.measured_bytes = queue.stored_bytes();
+        self.measured_growth = queue.growth();
         self.charge(self.measured_bytes);
     }
 

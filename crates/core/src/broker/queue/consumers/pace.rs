@@ -34,7 +34,8 @@ impl Pace {
     /// Begins a pause of a consumer that had no deliveries.
     #[inline]
     pub(in crate::broker::queue) fn begin(&mut self, now: Progress) {
-        (self.start, self.previous) = (now, Pause::default());
+        self.start = now;
+        self.previous = Pause::default();
     }
 
     /// Ends a pause with the settlement of `count` deliveries, and begins the next.

@@ -80,7 +80,9 @@ impl QueueConsumers {
             }
             former => {
                 self.successor = self.preferred();
-                former.into_iter().for_each(|slot| self.leave_turns(slot));
+                if let Some(slot) = former {
+                    self.leave_turns(slot);
+                }
             }
         }
     }
@@ -121,7 +123,9 @@ impl QueueConsumers {
     /// others got the next messages, it would work on them while this one still works on earlier ones.
     pub(super) fn activate_holder(&mut self, slot: usize) {
         if self.single_active && self.are_recovering {
-            self.active.replace(slot).into_iter().for_each(|before| self.leave_turns(before));
+            if let Some(before) = self.active.replace(slot) {
+                self.leave_turns(before);
+            }
             self.wake(slot);
         }
     }

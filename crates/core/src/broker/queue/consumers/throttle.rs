@@ -91,7 +91,9 @@ impl Throttle {
     pub(in crate::broker::queue) fn begin_round(&mut self, unacked: u64, now_ms: u64) {
         if let Some(limited) = &mut self.0 {
             limited.unacked = unacked;
-            limited.rate.iter_mut().for_each(|(rate, bucket)| bucket.refill(*rate, now_ms));
+            if let Some((rate, bucket)) = &mut limited.rate {
+                bucket.refill(*rate, now_ms);
+            }
         }
     }
 
@@ -111,7 +113,9 @@ impl Throttle {
         if let Some(limited) = &mut self.0 {
             limited.unacked += if no_ack { 0 } else { deliveries };
             limited.is_unlogged |= deliveries > 0;
-            limited.rate.iter_mut().for_each(|(rate, bucket)| bucket.take(*rate, deliveries));
+            if let Some((rate, bucket)) = &mut limited.rate {
+                bucket.take(*rate, deliveries);
+            }
         }
     }
 

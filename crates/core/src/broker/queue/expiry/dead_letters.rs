@@ -134,7 +134,8 @@ impl PendingDeadLetters {
 
 impl DeadLetters {
     pub(in crate::broker::queue) fn set_recovered(&mut self, sent_until_ms: u64, first_commit: u64) {
-        (self.sent_until_ms, self.first_commit) = (sent_until_ms, first_commit);
+        self.sent_until_ms = sent_until_ms;
+        self.first_commit = first_commit;
     }
 
     pub(in crate::broker::queue) fn set_checks_paused(&mut self, is_paused: bool) {
@@ -151,7 +152,8 @@ impl DeadLetters {
     }
 
     pub(in crate::broker::queue) fn resume(&mut self) {
-        (self.is_paused, self.is_postponed) = (false, false);
+        self.is_paused = false;
+        self.is_postponed = false;
     }
 
     #[inline]
@@ -172,7 +174,8 @@ impl DeadLetters {
     }
 
     pub(in crate::broker::queue) fn configure(&mut self, options: &Options) {
-        (self.is_enabled, self.belongs_to_exchange) = (options.dead_letters, options.role.serves_exchange());
+        self.is_enabled = options.dead_letters;
+        self.belongs_to_exchange = options.role.serves_exchange();
     }
 
     pub(in crate::broker::queue) fn may_have_sent(

@@ -224,7 +224,8 @@ impl<'r> DueSearch<'r> {
         for message in &mut self.found {
             let from = bytes.len();
             bytes.extend_from_slice(&self.bytes[message.from..message.to]);
-            (message.from, message.to) = (from, bytes.len());
+            message.from = from;
+            message.to = bytes.len();
         }
         self.bytes = bytes;
     }
@@ -269,7 +270,9 @@ impl DueAdvance {
             if index.next() == from {
                 index.set_next(to);
             }
-            record.into_iter().for_each(|(position, record)| index.insert_record(position, record));
+            if let Some((position, record)) = record {
+                index.insert_record(position, record);
+            }
         });
     }
 }
@@ -326,7 +329,8 @@ impl DueLoading {
         });
         let request =
             DueRequest { until_ms, bytes_max: load_bytes_max(memory_pressure), chunks: chunks.collect() };
-        (self.is_loading, self.reload_after) = (true, AT_ONCE);
+        self.is_loading = true;
+        self.reload_after = AT_ONCE;
         effects.push(Effect::LoadDueMessages(request));
     }
 
@@ -341,7 +345,8 @@ impl DueLoading {
     }
 
     pub(in crate::broker::queue) fn receive(&mut self, response: Box<DueMessages>) {
-        (self.is_loading, self.response) = (true, Some(response));
+        self.is_loading = true;
+        self.response = Some(response);
     }
 
     /// Adds the next messages of the last response, if any are left.
@@ -403,8 +408,12 @@ impl DueLoading {
         states.drop_bytes(at, window);
         states.store.change_due_index(at, |index| {
             index.set_next(unloaded);
-            kept.into_iter().for_each(|(position, record)| index.insert_record(position, record));
-            next.into_iter().for_each(|due| index.rewind(due));
+            for (position, record) in kept {
+                index.insert_record(position, record);
+            }
+            if let Some(due) = next {
+                index.rewind(due);
+            }
         });
         self.next = self.next.into_iter().chain(next).min();
     }

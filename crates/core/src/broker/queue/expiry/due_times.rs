@@ -83,7 +83,9 @@ impl DueTimes {
 
 impl Extend<DueTime> for DueTimes {
     fn extend<I: IntoIterator<Item = DueTime>>(&mut self, due_times: I) {
-        due_times.into_iter().for_each(|due| self.insert(due));
+        for due in due_times {
+            self.insert(due);
+        }
     }
 }
 

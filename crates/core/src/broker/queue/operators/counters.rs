@@ -32,11 +32,13 @@ impl Counters {
         self.active_ms = now_ms;
         if is_ready != self.is_ready {
             self.ready_ms = self.ready_ms_at(now_ms);
-            (self.is_ready, self.changed_ms) = (is_ready, now_ms);
+            self.is_ready = is_ready;
+            self.changed_ms = now_ms;
         }
         if now_ms >= self.window_start_ms + WINDOW_MS {
             self.previous_capacity = self.capacity_at(now_ms);
-            (self.window_start_ms, self.ready_ms) = (now_ms, 0);
+            self.window_start_ms = now_ms;
+            self.ready_ms = 0;
         }
     }
 

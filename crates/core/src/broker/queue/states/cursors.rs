@@ -114,7 +114,9 @@ impl MessageStates {
 
     /// Lets a present message, and those before it in its lane, count as delivered before.
     pub(in crate::broker::queue) fn mark_redelivered_up_to(&mut self, seq: u64) {
-        self.cursors.undelivered.iter_mut().for_each(|seqs| seqs.remove(seq, seq + 1, drop));
+        if let Some(seqs) = &mut self.cursors.undelivered {
+            seqs.remove(seq, seq + 1, drop);
+        }
         let lane = self.lanes().lane_of(seq);
         let marks = self.marks_mut(lane);
         marks.redelivered_below = marks.redelivered_below.max(seq + 1);
@@ -125,6 +127,7 @@ impl MessageStates {
     pub(in crate::broker::queue) fn mark_redelivered(&mut self, lane: usize) {
         let end = self.lanes().get(lane).next_seq();
         let marks = self.marks_mut(lane);
-        (marks.redelivered_below, marks.left_below) = (end, end);
+        marks.redelivered_below = end;
+        marks.left_below = end;
     }
 }

@@ -57,7 +57,9 @@ impl Gate {
 impl MessageStates {
     fn record_mark(&mut self, change: &Change) {
         self.store.record(change);
-        self.gate.iter_mut().for_each(|gate| gate.is_raised = true);
+        if let Some(gate) = &mut self.gate {
+            gate.is_raised = true;
+        }
     }
 
     /// Raises the marks to all that this leader knows, and creates them if the store has none. A queue keeps them from then
@@ -104,7 +106,8 @@ impl MessageStates {
         let is_logged = self.store.high_water_marks().is_some_and(|marks| seq < marks.delivered_below(seq));
         if let Some(gate) = self.gate.as_mut().filter(|gate| !gate.are_deliveries_waiting) {
             gate.window = (gate.window << u8::from(is_logged)).min(WINDOW_MAX);
-            (gate.are_deliveries_waiting, gate.is_urgent) = (true, true);
+            gate.are_deliveries_waiting = true;
+            gate.is_urgent = true;
         }
         self.cover_delivery(seq);
         None
@@ -117,7 +120,8 @@ impl MessageStates {
             self.record_mark(&Change::ExpiredUntil(now_ms + EXPIRY_WINDOW_MS));
         }
         if let Some(gate) = self.gate.as_mut().filter(|gate| now_ms > gate.synced.expired_until_ms()) {
-            (gate.is_expiry_waiting, gate.is_urgent) = (true, true);
+            gate.is_expiry_waiting = true;
+            gate.is_urgent = true;
         }
     }
 
@@ -154,7 +158,9 @@ impl MessageStates {
         if let Some(gate) = &mut self.gate
             && let Some(synced) = gate.unsynced.pop_front()
         {
-            (gate.synced, gate.are_deliveries_waiting, gate.is_expiry_waiting) = (synced, false, false);
+            gate.synced = synced;
+            gate.are_deliveries_waiting = false;
+            gate.is_expiry_waiting = false;
         }
     }
 }

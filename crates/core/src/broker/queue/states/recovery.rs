@@ -84,7 +84,9 @@ impl MessageStates {
         states.gate = states.store.high_water_marks().filter(|_| !options.replicated).cloned().map(Gate::new);
         states.cursors.set_undelivered(delivered.map_or(&[], |it| &it.except));
         states.restore_retries(now_ms);
-        states.store.positions().into_iter().for_each(|at| states.record_segment_due_times(at));
+        for at in states.store.positions() {
+            states.record_segment_due_times(at);
+        }
         states
     }
 

@@ -308,7 +308,8 @@ impl Store {
             Change::Arrived(key, at_ms) => self.tables_mut().add_arrival(*key, *at_ms),
             Change::Closed => self.tables_mut().is_closed = true,
             Change::HadConsumer(had_consumer) => {
-                (self.had_consumer, self.is_row_unsaved) = (*had_consumer, true);
+                self.had_consumer = *had_consumer;
+                self.is_row_unsaved = true;
             }
             Change::Tokens(key, bucket) => set(&mut self.tables_mut().buckets, key, *bucket),
             &Change::Reader { ref name, consumer, delivered_below } => {

@@ -65,7 +65,8 @@ impl Ids {
             if count <= count_max && bytes <= bytes_max {
                 break;
             }
-            (count, bytes) = (count - 1, bytes - id.len() - ENTRY_BYTES);
+            count -= 1;
+            bytes -= id.len() + ENTRY_BYTES;
             last = if self.by_value[id].is_durable { [Some(id), None] } else { [last[0], Some(id)] };
         }
         last.map(Option::<&Id>::cloned)

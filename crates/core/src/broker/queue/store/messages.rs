@@ -113,7 +113,9 @@ impl Store {
         });
         let at = SegmentPosition { lane, index: continued.unwrap_or(index) };
         if continued.is_none() {
-            open.into_iter().for_each(|index| self.change(SegmentPosition { lane, index }, Segment::seal));
+            if let Some(index) = open {
+                self.change(SegmentPosition { lane, index }, Segment::seal);
+            }
             // After a full segment of a stream the next one will probably be filled too, and growing would copy it.
             let capacity = if is_stream && is_last && open.is_some() { SEGMENT_BYTES_MAX } else { 0 };
             self.add_at(
@@ -250,7 +252,9 @@ impl Store {
 
     /// Ends a replay: seals all segments, and drops those without messages.
     pub(crate) fn seal_all(&mut self) {
-        self.positions().into_iter().for_each(|at| self.change(at, Segment::seal));
+        for at in self.positions() {
+            self.change(at, Segment::seal);
+        }
         self.drop_empty();
     }
 

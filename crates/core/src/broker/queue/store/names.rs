@@ -147,7 +147,8 @@ impl Segment {
         let kept = || names.iter().filter(|(position, _)| !self.settled.get(*position));
         let mut entries = Vec::with_capacity(kept().count());
         entries.extend(kept().map(|(_, entry)| *entry));
-        (names.entries, names.settled) = (entries, 0);
+        names.entries = entries;
+        names.settled = 0;
         names.gaps.union_with(&self.settled);
     }
 

@@ -80,7 +80,9 @@ impl Producer {
     /// Adds the numbers `from..to`.
     pub(super) fn record(&mut self, from: u64, to: u64, now_ms: u64) {
         if self.received == 0 {
-            (self.lowest, self.end, self.first) = (from, from, from);
+            self.lowest = from;
+            self.end = from;
+            self.first = from;
         }
         self.record_late(from.max(self.forgotten_below()), to.min(self.end), now_ms);
         if from > self.end {

@@ -68,11 +68,15 @@ impl Store {
         for end in row.lanes {
             let lane = self.lanes.lane_or_new(end);
             let lane = self.lanes.get_mut(lane);
-            (lane.stored_below, lane.replayed_below) = (end, end);
+            lane.stored_below = end;
+            lane.replayed_below = end;
             lane.next_seq = lane.next_seq.max(end);
         }
-        (self.stamp, self.restored_stamp, self.restored_commits) = (row.stamp, row.stamp, row.open_commits);
-        (self.had_consumer, self.high_water_marks) = (row.had_consumer, row.high_water_marks);
+        self.stamp = row.stamp;
+        self.restored_stamp = row.stamp;
+        self.restored_commits = row.open_commits;
+        self.had_consumer = row.had_consumer;
+        self.high_water_marks = row.high_water_marks;
         Some(())
     }
 }

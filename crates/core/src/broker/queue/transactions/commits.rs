@@ -216,7 +216,9 @@ fn add_publish_changes(
     if accepted.count > 0 {
         let mut added = Vec::new();
         publishing::add_message_changes(core, kind, accepted, false, now_ms, &mut added);
-        added.into_iter().for_each(|change| add_in_pieces(change, changes));
+        for change in added {
+            add_in_pieces(change, changes);
+        }
     }
 }
 

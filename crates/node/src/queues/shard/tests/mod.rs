@@ -20,11 +20,11 @@ use warren_core::protocol::properties::{Properties, encode_header};
 use warren_core::protocol::table;
 use warren_storage::{ColdStore, Log, LogOptions};
 
-use crate::base::requests::ReplyTo;
 use super::*;
 use crate::base::clock::Clock;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{MetadataInput, ReservationRequest, TransactionInput};
+use crate::base::requests::ReplyTo;
 use crate::base::requests::{DeleteCondition, Goal, Leadership, QueueRequest, QueueResponse};
 use crate::base::ticket::{Origin, Ticket, TransferOutcome};
 use crate::queues::cold::{ColdThreads, SteppedColdThreads};

@@ -134,7 +134,8 @@ impl Groups {
     fn add_unacked(&mut self, id: GroupId, seq: u64, consumer: ConsumerId) {
         let group = self.groups.entry(id).or_default();
         if group.unacked == 0 {
-            (group.consumer, group.since_ms) = (consumer, self.now_ms);
+            group.consumer = consumer;
+            group.since_ms = self.now_ms;
         }
         group.unacked += 1;
         self.unacked.insert(seq, id);
@@ -181,7 +182,9 @@ impl Groups {
         }
         let name = group.name.is_empty().then(|| self.settings.key.name(&message).into());
         let group = self.add_waiting(id, seq);
-        name.into_iter().for_each(|name| group.name = name);
+        if let Some(name) = name {
+            group.name = name;
+        }
         None
     }
 
@@ -196,7 +199,9 @@ impl Groups {
     ) {
         let Some(id) = admission.group else { return };
         self.remove_waiting(id, seq);
-        holder.into_iter().for_each(|consumer| self.add_unacked(id, seq, consumer));
+        if let Some(consumer) = holder {
+            self.add_unacked(id, seq, consumer);
+        }
         if admission.is_trial
             && let Some(group) = self.groups.get_mut(&id)
         {
@@ -253,7 +258,9 @@ impl Groups {
             return;
         };
         if group.waiting > 0 {
-            self.waiting.first(id).into_iter().for_each(|head| states.watch.examine(head));
+            if let Some(head) = self.waiting.first(id) {
+                states.watch.examine(head);
+            }
         } else if group.unacked == 0 {
             self.groups.remove(&id);
         }

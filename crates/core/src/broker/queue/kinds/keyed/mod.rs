@@ -104,7 +104,8 @@ enum NoChoice {
 
 impl KeyedDelivery {
     pub(in crate::broker::queue) fn serve(&mut self, core: &mut Core, effects: &mut Vec<Effect>) {
-        (self.examined, self.has_more) = (0, false);
+        self.examined = 0;
+        self.has_more = false;
         if let Some(tenants) = &mut self.tenants {
             tenants.limits.begin_round(&mut core.states, core.consumers.progress().now_ms);
         }
@@ -473,8 +474,12 @@ impl KeyedDelivery {
     }
 
     pub(super) fn set_time(&mut self, now_ms: u64) {
-        self.groups.iter_mut().for_each(|groups| groups.set_time(now_ms));
-        self.tenants.iter_mut().for_each(|tenants| tenants.update_rates(now_ms));
+        if let Some(groups) = &mut self.groups {
+            groups.set_time(now_ms);
+        }
+        if let Some(tenants) = &mut self.tenants {
+            tenants.update_rates(now_ms);
+        }
     }
 
     /// Counts a delivery of the previous leader.
@@ -503,7 +508,9 @@ impl KeyedDelivery {
             .map(|settings| Tenants::configure(self.tenants.take(), settings, tenant_rate, states, now_ms));
         let passed = states.withheld().iter().filter(|seq| **seq < states.cursor(**seq));
         let candidates: Vec<_> = states.requeued().iter().chain(passed.copied()).collect();
-        candidates.into_iter().for_each(|seq| states.watch.examine(seq));
+        for seq in candidates {
+            states.watch.examine(seq);
+        }
         self.set_time(now_ms);
     }
 }

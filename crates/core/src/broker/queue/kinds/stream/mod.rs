@@ -170,7 +170,9 @@ impl Stream {
 
     pub(in crate::broker::queue) fn wake_waiting(&mut self) {
         while let Some(id) = self.waiting.pop() {
-            self.readers.get_mut(&id).into_iter().for_each(Reader::end_waiting);
+            if let Some(reader) = self.readers.get_mut(&id) {
+                reader.end_waiting();
+            }
             self.wake(id);
         }
     }

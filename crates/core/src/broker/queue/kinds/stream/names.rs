@@ -263,7 +263,9 @@ impl Stream {
             return;
         }
         for (name, state) in &self.names.in_use {
-            state.active.into_iter().for_each(|id| self.store_offset(core, name, id, now_ms));
+            if let Some(id) = state.active {
+                self.store_offset(core, name, id, now_ms);
+            }
         }
         // The first cleanup waits for one interval, so that consumers can return after a long stop of the broker.
         if (1..=now_ms).contains(&self.names.cleanup_at_ms) {

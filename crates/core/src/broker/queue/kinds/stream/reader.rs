@@ -70,7 +70,8 @@ impl Reader {
 
     /// Continues for a consumer that has returned. No consumer of its name has got a message from `delivered_below` on.
     pub(super) fn resume(&mut self, arguments: StreamConsumer, delivered_below: u64) {
-        (self.arguments, self.cursor) = (arguments, self.cursor.min(delivered_below));
+        self.arguments = arguments;
+        self.cursor = self.cursor.min(delivered_below);
         self.requeued.remove(self.cursor, u64::MAX, drop);
     }
 
@@ -121,8 +122,10 @@ impl Reader {
 
     /// Continues at `offset`. Messages below `delivered_below` are marked as redelivered.
     pub(super) fn move_to(&mut self, offset: u64, delivered_below: u64) {
-        (self.cursor, self.start_ms) = (offset.max(delivered_below), 0);
-        (self.requeued, self.passed) = Default::default();
+        self.cursor = offset.max(delivered_below);
+        self.start_ms = 0;
+        self.requeued = Default::default();
+        self.passed = Default::default();
         self.requeued.insert(offset, delivered_below);
     }
 

@@ -85,8 +85,11 @@ impl TenantLimits {
     /// Follows the settings, and continues the logged buckets. The caller must make all parked messages candidates.
     pub(super) fn configure(&mut self, store: &Store, rate: Option<Rate>, unacked_max: u32, now_ms: u64) {
         let former = self.rate;
-        (self.parked, self.buckets) = Default::default();
-        (self.rate, self.unacked_max, self.now_ms) = (rate, unacked_max, now_ms);
+        self.parked = Default::default();
+        self.buckets = Default::default();
+        self.rate = rate;
+        self.unacked_max = unacked_max;
+        self.now_ms = now_ms;
         let Some(rate) = rate else { return };
         // Full buckets are forgotten, so a higher burst would give their tenants tokens that no time has earned.
         if let Some(former) = former.filter(|former| former.burst < rate.burst) {
@@ -117,7 +120,9 @@ impl TenantLimits {
         while let Some(tenant) = self.parked.settled.pop() {
             self.parked.wake(states, tenant);
         }
-        (self.now_ms, self.next_token_ms, self.has_reached_unacked_max) = (now_ms, None, false);
+        self.now_ms = now_ms;
+        self.next_token_ms = None;
+        self.has_reached_unacked_max = false;
         if let Some(rate) = self.rate.filter(|_| now_ms >= self.cleaned_ms + CLEANUP_INTERVAL_MS) {
             self.cleaned_ms = now_ms;
             let full = self.buckets.extract_if(|_, bucket| {

@@ -205,7 +205,9 @@ impl Tenants {
 
     pub(super) fn count_delivery(&mut self, seq: u64, tenant: Option<TenantId>, needs_ack: bool) {
         self.usage[usize::from(rank_of(seq))].counts[1] += 1;
-        tenant.into_iter().for_each(|tenant| self.limits.take_token(tenant));
+        if let Some(tenant) = tenant {
+            self.limits.take_token(tenant);
+        }
         if needs_ack {
             self.begin_delivery(seq, tenant);
         }
@@ -215,7 +217,9 @@ impl Tenants {
         let usage = &mut self.usage[usize::from(rank_of(seq))];
         usage.unacked += 1;
         let shared_seq = usage.owner.is_none().then_some(seq);
-        tenant.into_iter().for_each(|tenant| self.limits.begin_delivery(tenant, shared_seq));
+        if let Some(tenant) = tenant {
+            self.limits.begin_delivery(tenant, shared_seq);
+        }
     }
 
     pub(in crate::broker::queue) fn end_delivery(&mut self, seq: u64) {

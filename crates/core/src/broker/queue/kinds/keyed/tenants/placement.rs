@@ -60,7 +60,8 @@ impl Distribution {
     fn add(&mut self, states: &MessageStates, rank: u8) -> u64 {
         let lane = &mut self.0[usize::from(rank)];
         let seq = if lane.next_seq == 0 { states.store.next_seq(base_of(rank)) } else { lane.next_seq };
-        (lane.load, lane.next_seq) = (lane.load + 1, seq + 1);
+        lane.load += 1;
+        lane.next_seq = seq + 1;
         seq
     }
 
@@ -137,7 +138,8 @@ impl Tenants {
         match tenant.spans.last_mut() {
             _ if !LEVELS.contains(&tenant.lane) => {}
             Some(span) if rank_of(span.seqs.start) == tenant.lane => {
-                (span.seqs.start, span.seqs.end) = (span.seqs.start.min(seq), span.seqs.end.max(seq + 1));
+                span.seqs.start = span.seqs.start.min(seq);
+                span.seqs.end = span.seqs.end.max(seq + 1);
                 span.count += 1;
             }
             _ => tenant.spans.push(Span { seqs: seq..seq + 1, count: 1 }),
@@ -190,7 +192,9 @@ impl Tenants {
         let mut recorded: Vec<_> =
             gone.filter_map(|(name, tenant)| tenant.recorded_lane.and(Some(name))).collect();
         recorded.sort_unstable();
-        recorded.into_iter().for_each(|name| states.store.record(&Change::TenantLane(name.into(), None)));
+        for name in recorded {
+            states.store.record(&Change::TenantLane(name.into(), None));
+        }
         self.cleanup_in = self.by_name.len().max(CLEANUP_TENANTS_MIN);
     }
 }
