@@ -1,5 +1,6 @@
-//! Rules for code: the order of the layers, their side effects, and the size of files and structs.
+//! Rules for code: the order of the layers, their side effects, and the number of files per type.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -33,12 +34,38 @@ const TRANSLATORS: [&str; 3] = ["crates/amqp10", "crates/mqtt", "crates/stomp"];
 const SIDE_EFFECTS: [&str; 8] =
     ["tokio::", "std::fs", "std::net", "std::thread", "std::env", "Instant", "SystemTime", "getrandom"];
 
-/// Maximum length of a Rust file in `src` and `crates`, without the tests at its end.
-const LINES_MAX: usize = 600;
+/// A type whose methods are in more files than this hides its size, and has parts that deserve a name.
+const IMPL_FILES_MAX: usize = 3;
 
-/// Limits for a struct outside `protocol`, whose structs follow the AMQP specification. A larger one has parts that
-/// deserve a name.
-const FIELDS_MAX: usize = 20;
+/// The types that exceed this limit, with the file that defines them and their number of files. The list may only shrink.
+const SPREAD_TYPES: &[(&str, &str, usize)] = &[
+    ("Client", "crates/node/src/clients/connection/mod.rs", 6),
+    ("ColdStore", "crates/storage/src/cold/mod.rs", 5),
+    ("Connection", "crates/core/src/protocol/connection/mod.rs", 4),
+    ("Context", "crates/node/src/clients/connection/context.rs", 9),
+    ("Control", "crates/node/src/admin/control/mod.rs", 7),
+    ("ExchangeEntry", "crates/core/src/broker/topology/exchanges.rs", 4),
+    ("Group", "crates/replication/src/group.rs", 7),
+    ("GroupTask", "crates/node/src/cluster/groups/mod.rs", 6),
+    ("Manager", "crates/node/src/cluster/manager/mod.rs", 7),
+    ("MessageStates", "crates/core/src/broker/queue/states/mod.rs", 8),
+    ("Messages", "crates/node/src/admin/messages/handle/mod.rs", 4),
+    ("MetadataGroup", "crates/node/src/metadata/group.rs", 4),
+    ("Publisher", "crates/node/src/clients/connection/publisher/mod.rs", 9),
+    ("QueueClient", "crates/node/src/cluster/queue_client/mod.rs", 4),
+    ("QueueEntry", "crates/core/src/broker/topology/queues.rs", 6),
+    ("Segment", "crates/core/src/broker/queue/store/segment.rs", 4),
+    ("Session", "crates/node/src/clients/connection/session.rs", 11),
+    ("Shared", "crates/node/src/base/shared.rs", 8),
+    ("Slot", "crates/node/src/queues/shard/core.rs", 7),
+    ("Store", "crates/core/src/broker/queue/store/mod.rs", 7),
+    ("Topology", "crates/core/src/broker/topology/mod.rs", 13),
+    ("Vhost", "crates/core/src/broker/topology/vhost.rs", 8),
+];
+
+/// Marks of unfinished work, which must not be committed.
+const UNFINISHED: [&str; 9] =
+    ["todo!", "unimplemented!", "dbg!", "#[ignore", "TODO", "FIXME", "XXX", "HACK", "WIP"];
 
 const STORE: &str = "crates/core/src/broker/queue/store";
 
@@ -240,34 +267,69 @@ fn commands_with_names_come_from_the_table_of_advised_commands() {
 }
 
 #[test]
-fn files_are_small() {
-    let sizes = source_files()
-        .into_iter()
-        .map(|file| (read(&file).lines().take_while(|line| *line != "mod tests {").count(), file));
-    let large: Vec<_> = sizes
-        .filter(|(lines, _)| *lines > LINES_MAX)
-        .map(|(lines, file)| format!("{} has {lines} lines", file.display()))
-        .collect();
-    assert_none(&large);
-}
-
-#[test]
-fn structs_are_small() {
-    let is_checked = |file: &PathBuf| {
-        !file.starts_with(root().join(LAYERS[0]))
-            && !file.iter().any(|part| part == "tests" || part == "tests.rs")
-    };
-    let files: Vec<_> =
-        source_files().into_iter().filter(is_checked).map(|file| (read(&file), file)).collect();
+fn no_unfinished_work_is_committed() {
     let mut problems = Vec::new();
-    for (text, file) in &files {
-        for (name, fields) in structs(text) {
-            if fields > FIELDS_MAX {
-                problems.push(format!("{name} in {} has {fields} fields", file.display()));
+    for file in all_rust_files() {
+        if file.ends_with("tidy/src/code.rs") {
+            continue;
+        }
+        let text = read(&file);
+        for (number, line) in text.lines().enumerate() {
+            // `scripts/test --long` runs these, but only in this folder.
+            if line.trim() == r#"#[ignore = "long"]"# && file.starts_with(root().join("amqp-tests")) {
+                continue;
             }
+            let found = UNFINISHED.iter().filter(|word| has_word(line, word));
+            problems.extend(found.map(|word| format!("{}:{} has {word}", file.display(), number + 1)));
         }
     }
     assert_none(&problems);
+}
+
+#[test]
+fn the_methods_of_a_type_are_in_few_files() {
+    let is_product = |file: &PathBuf| !file.iter().any(|part| part == "tests" || part == "tests.rs");
+    let files: Vec<_> =
+        source_files().into_iter().filter(is_product).map(|file| (read(&file), file)).collect();
+    let mut definitions = BTreeMap::<_, Vec<_>>::new();
+    for (text, file) in &files {
+        for name in defined_types(text) {
+            definitions.entry(name).or_default().push(file);
+        }
+    }
+    let mut impl_files = BTreeMap::<_, BTreeSet<_>>::new();
+    for (text, file) in &files {
+        for name in implemented_types(text) {
+            // Several modules may have a type of this name. The block belongs to the nearest one.
+            let common_folders =
+                |other: &&&PathBuf| file.iter().zip(other.iter()).take_while(|(a, b)| a == b).count();
+            if let Some(home) =
+                definitions.get(name).and_then(|homes| homes.iter().max_by_key(common_folders))
+            {
+                let home = home.strip_prefix(root()).unwrap().to_str().unwrap();
+                impl_files.entry((name, home)).or_default().insert(file);
+            }
+        }
+    }
+    let counts = impl_files.iter().map(|((name, home), files)| (*name, *home, files.len()));
+    let spread: Vec<_> = counts.filter(|(.., count)| *count > IMPL_FILES_MAX).collect();
+    let new = spread.iter().filter(|row| !SPREAD_TYPES.contains(row));
+    let mut problems: Vec<_> =
+        new.map(|(name, home, count)| format!("{name} of {home} has methods in {count} files")).collect();
+    let gone = SPREAD_TYPES.iter().filter(|row| !spread.contains(row));
+    problems.extend(
+        gone.map(|(name, ..)| {
+            format!("the row of {name} in SPREAD_TYPES is out of date; it may only shrink")
+        }),
+    );
+    assert_none(&problems);
+}
+
+#[test]
+fn types_and_their_blocks_are_found_in_code() {
+    let text = "pub(crate) struct A<T>(T);\nenum B {}\nimpl<T: Into<u8>> A<T> {}\nimpl Clone for B {}\nimpl super::C {}\n";
+    assert_eq!(defined_types(text).collect::<Vec<_>>(), ["A", "B"]);
+    assert_eq!(implemented_types(text).collect::<Vec<_>>(), ["A", "C"]);
 }
 
 /// A leader that could write a field would change its queue without a log record, and differ from its followers.
@@ -292,13 +354,6 @@ fn the_store_of_a_queue_hides_its_fields_and_knows_nothing_of_the_leader() {
         }
     }
     assert_none(&problems);
-}
-
-#[test]
-fn fields_are_found_in_code() {
-    let text = "pub(crate) struct A<T> {\n    /// Unit: bytes.\n    pub(super) a: Map<\n        std::B,\n    >,\n    \
-                #[serde(skip)]\n    b: T,\n}\nstruct B(u8);\n";
-    assert_eq!(structs(text), [("A", 2), ("B", 0)]);
 }
 
 #[test]
@@ -493,20 +548,22 @@ fn group_heads(group: &str) -> Vec<&str> {
     heads
 }
 
-/// Returns the structs of a formatted file with the number of their named fields.
-fn structs(text: &str) -> Vec<(&str, usize)> {
-    let (mut found, mut lines) = (Vec::new(), text.lines());
-    while let Some(line) = lines.next() {
-        let Some((visibility, rest)) = line.split_once("struct ") else { continue };
-        if visibility.is_empty() || visibility.starts_with("pub") {
-            let is_field = |line: &&str| {
-                line.strip_prefix("    ").is_some_and(|rest| rest.starts_with(char::is_alphabetic))
-            };
-            let body = lines.by_ref().take_while(|line| *line != "}").filter(is_field);
-            found.push((identifier(rest), if line.ends_with('{') { body.count() } else { 0 }));
-        }
-    }
-    found
+/// Returns the structs and enums at the top level of a formatted file.
+fn defined_types(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().filter_map(|line| {
+        let (visibility, rest) = line.split_once("struct ").or_else(|| line.split_once("enum "))?;
+        (visibility.is_empty() || visibility.starts_with("pub")).then(|| identifier(rest))
+    })
+}
+
+/// Returns the types that have an inherent `impl` block at the top level of a formatted file.
+fn implemented_types(text: &str) -> impl Iterator<Item = &str> {
+    let blocks =
+        text.lines().filter_map(|line| line.strip_prefix("impl")).filter(|rest| !rest.contains(" for "));
+    blocks.filter_map(|rest| {
+        let path = rest.strip_prefix(' ').or_else(|| Some(rest.split_once("> ")?.1))?;
+        path.split(['<', ' ']).next()?.rsplit("::").next()
+    })
 }
 
 fn identifier(text: &str) -> &str {
