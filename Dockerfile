@@ -37,7 +37,7 @@ RUN groupadd --system --gid 999 rabbitmq \
        done
 # Many Dockerfiles download the plugin for delayed messages to this place. It is built in, so the file is not used.
 ENV RABBITMQ_HOME=/opt/rabbitmq
-COPY --chmod=755 config/container/docker-entrypoint.sh /usr/local/bin/
+COPY --chmod=755 deploy/container/docker-entrypoint.sh /usr/local/bin/
 VOLUME /var/lib/rabbitmq
 EXPOSE 5672 5671 15672 15671 15692
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["rabbitmq-diagnostics", "-q", "ping"]

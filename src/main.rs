@@ -116,7 +116,7 @@ fn exit_code(result: Result<(), CliError>) -> ExitCode {
 fn run(command: Command) -> Result<(), CliError> {
     // The other commands open no cold store, and manual pages are for all users.
     if matches!(command, Command::Server(_) | Command::Demo(_) | Command::Check(_)) {
-        warren_machine::private::restrict_new_files();
+        warren_platform::private::restrict_new_files();
     }
     match command {
         Command::Client(client) => cli::run(*client, Arguments::command()),

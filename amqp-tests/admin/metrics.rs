@@ -220,7 +220,7 @@ fn all_metrics_of_the_dashboards_exist() {
         let has_label = |sample: &String| sample.starts_with(name) && sample.contains(label);
         assert!(scrape.0.keys().any(has_label), "{name} has no {label}");
     }
-    let dashboard = include_str!("../../config/grafana/warren.json");
+    let dashboard = include_str!("../../deploy/grafana/warren.json");
     let words = dashboard.split(|character: char| !(character.is_ascii_alphanumeric() || character == '_'));
     let used: BTreeSet<_> = words
         .filter(|word| word.starts_with("warren_") || word.starts_with("rabbitmq_"))
@@ -253,7 +253,7 @@ fn the_metrics_and_labels_of_the_alert_rules_exist() {
     warren(&broker, &["set", "policy", "p", "^amq.topic$", r#"{"federation-upstream": "u"}"#])
         .expect_success();
     let rules: Vec<_> =
-        include_str!("../../config/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
+        include_str!("../../deploy/prometheus/alerts.yml").split("- alert: ").skip(1).collect();
     assert!(rules.len() > 10);
     for rule in rules {
         // One text that YAML does not allow without quotes makes Prometheus refuse the whole file.

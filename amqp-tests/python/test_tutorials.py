@@ -28,7 +28,7 @@ def test_the_program_of_the_readme_delays_an_order(example, channel):
 @pytest.mark.parametrize("is_oldest", [True, False])
 def test_the_test_of_the_readme_passes(is_oldest):
     """The plugin comes from its sources here. amqp-tests/packages tests it as an installed wheel."""
-    folders = [str(ROOT / "packages/python"), *([old_pika_folder()] if is_oldest else [])]
+    folders = [str(ROOT / "testkits/python"), *([old_pika_folder()] if is_oldest else [])]
     command = ["env", f"PYTHONPATH={os.pathsep.join(folders)}", f"WARREN_BIN={PROGRAM}", sys.executable, "-m", "pytest", "-q"]
     plugins = ["--disable-plugin-autoload", "-p", "warren_broker.plugin", "-p", "no:cacheprovider"]
     assert output([*command, *plugins, ROOT / "examples/python/test_unpaid_order.py"])[-1].startswith("1 passed in ")

@@ -138,7 +138,7 @@ fn selected() -> Option<String> {
 }
 
 fn write(path: &Path, text: &str) -> Result<(), CliError> {
-    let written = warren_machine::private::create_private_dirs(&folder()?)
+    let written = warren_platform::private::create_private_dirs(&folder()?)
         .and_then(|()| PrivateFile::write(path, text.as_bytes()));
     written.map_err(|error| CliError::file(path, error))
 }

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use warren_machine::private::{Existing, open_private};
+use warren_platform::private::{Existing, open_private};
 
 /// A file that is being written. Dropping it without [`Self::complete`] deletes it.
 pub(super) struct PrivateFile {

@@ -64,7 +64,7 @@ impl Directory {
             return Ok(None);
         }
         let path = config.node.data_dir.clone();
-        warren_machine::private::create_private_dir(&path).map_err(|error| {
+        warren_platform::private::create_private_dir(&path).map_err(|error| {
             format!(
                 "cannot create the temporary directory {}: {error}; set TMPDIR to another place",
                 path.display()

@@ -29,7 +29,7 @@ mod queues;
 mod shovels;
 mod start;
 
-use warren_machine::sync::lock;
+use warren_platform::sync::lock;
 
 pub use admin::control::{
     ClusterAdmin, ClusterCommand, Control, ControlError, NO_CONNECTION, NewPassword, QueueSpec,

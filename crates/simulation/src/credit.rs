@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 use warren_test_support::amqp10::{
     self, ACCEPTED, ATTACH, BEGIN, DISPOSITION, FLOW, RELEASED, TRANSFER, Term,
 };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 
 use crate::codec::{Decoder, Encoder, Table, table};
 use crate::http::{self, Request};

@@ -3,7 +3,7 @@
 use base64::Engine;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 
 use crate::machines::{Port, USER, address};
 use crate::scenario::NodeId;

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use warren_machine::fs::{self, Existing, File, TryLockError};
+use warren_platform::fs::{self, Existing, File, TryLockError};
 
 use super::error::StorageError;
 use super::format_file::{FormatFile, newest_version};

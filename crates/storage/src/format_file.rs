@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use warren_machine::fs::{self, Existing};
+use warren_platform::fs::{self, Existing};
 
 use super::directory::sync_dir;
 use super::error::StorageError;
@@ -20,7 +20,7 @@ const BEFORE_RELEASE: &str = " of release ";
 /// Tests of upgrades need a next release. With the variable `WARREN_TEST_NEXT_VERSION`, the program plays that part: it
 /// supports one more version, whose formats are the same.
 pub fn newest_version() -> ClusterVersion {
-    versions::NEWEST + u16::from(warren_machine::has_variable("WARREN_TEST_NEXT_VERSION"))
+    versions::NEWEST + u16::from(warren_platform::has_variable("WARREN_TEST_NEXT_VERSION"))
 }
 
 /// The file `FORMAT` of a locked directory.

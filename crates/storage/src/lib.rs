@@ -21,7 +21,7 @@ pub mod shared_buffers;
 mod state_file;
 mod unreadable;
 
-use warren_machine::sync::lock;
+use warren_platform::sync::lock;
 
 pub use cold::{
     ColdBatch, ColdOptions, ColdSnapshot, ColdStore, SNAPSHOT_PIECE_BYTES, SnapshotRestore, SnapshotScope,

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use warren_machine::private::{Existing, open_private};
+use warren_platform::private::{Existing, open_private};
 
 use crate::{
     directory::{create_dir, list},
@@ -41,7 +41,7 @@ impl ScratchCopy {
         if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(StorageError::Locked { dir: original });
         }
-        let random = warren_machine::random::u64().map_err(io::Error::other);
+        let random = warren_platform::random::u64().map_err(io::Error::other);
         let random = random.map_err(StorageError::io("generate a name in", parent))?;
         let copy = Self { dir: parent.join(format!("warren-check-{random:016x}")), original, _lock: lock };
         create_dir(&copy.dir)?;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crc32c::crc32c_append;
-use warren_machine::fs::{Existing, File, open_private};
+use warren_platform::fs::{Existing, File, open_private};
 
 use super::error::StorageError;
 

@@ -176,7 +176,7 @@ fn the_node_reaches_its_machine_only_through_one_crate() {
         let code = without_comments(text.split("\nmod tests {").next().unwrap());
         let code: Vec<_> = code.lines().map(str::trim).collect();
         let is_direct = |line: &&&str| {
-            DIRECT.iter().any(|call| line.contains(call)) && !line.starts_with("use warren_machine::")
+            DIRECT.iter().any(|call| line.contains(call)) && !line.starts_with("use warren_platform::")
         };
         if !REAL_ONLY.iter().any(|part| path.contains(part)) {
             problems.extend(code.iter().filter(is_direct).map(|line| format!("{path}: {line}")));
@@ -203,7 +203,7 @@ fn files_are_created_for_their_owner_alone() {
         "DirBuilder",
     ];
     /// Code that implements the private way, or writes neither messages nor passwords.
-    const EXEMPT: [&str; 4] = ["crates/machine/", "crates/perf/", "/benches/", "tests"];
+    const EXEMPT: [&str; 4] = ["crates/platform/", "crates/perf/", "/benches/", "tests"];
     /// Folders that other users must be able to read, and RabbitMQ's list of plugins.
     const PUBLIC: [&str; 3] = ["ClientCommand::ManPages", "fs::create_dir_all(parent)?;", "list_options."];
     let mut problems = Vec::new();
@@ -216,7 +216,7 @@ fn files_are_created_for_their_owner_alone() {
             let code = code.replace("PrivateFile::create", "");
             let lines = code.lines().filter(creates);
             problems
-                .extend(lines.map(|line| format!("{path}: use warren_machine::private: {}", line.trim())));
+                .extend(lines.map(|line| format!("{path}: use warren_platform::private: {}", line.trim())));
         }
     }
     assert_none(&problems);
@@ -403,7 +403,9 @@ fn only_tests_have_small_limits() {
 }
 
 fn packages() -> impl Iterator<Item = PathBuf> {
-    entries("crates").into_iter().chain(["", "amqp-tests", "examples/rust"].map(|path| root().join(path)))
+    entries("crates")
+        .into_iter()
+        .chain(["", "amqp-tests", "examples/rust", "testkits/rust"].map(|path| root().join(path)))
 }
 
 /// The scripts run test programs by name, so they would only build a new one.

@@ -49,7 +49,10 @@ pub(crate) fn source_files() -> Vec<PathBuf> {
 }
 
 pub(crate) fn all_rust_files() -> Vec<PathBuf> {
-    ["src", "crates", "amqp-tests", "examples"].iter().flat_map(|folder| rust_files(folder)).collect()
+    ["src", "crates", "amqp-tests", "examples", "testkits"]
+        .iter()
+        .flat_map(|folder| rust_files(folder))
+        .collect()
 }
 
 /// Returns the Rust files below a folder of the repository; none if the folder does not exist.

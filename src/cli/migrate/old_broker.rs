@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use warren_core::protocol::uri::{AmqpUri, with_vhost};
-use warren_machine::private::create_private_dirs;
+use warren_platform::private::create_private_dirs;
 
 use super::tally::Tally;
 use crate::cli::access::{Target, config_dir};

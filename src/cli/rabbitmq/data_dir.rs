@@ -109,7 +109,7 @@ impl DataDir {
     fn hand_over(&self) -> io::Result<()> {
         let parent = self.path.parent().unwrap_or(&self.path);
         fs::create_dir_all(parent)?;
-        warren_machine::private::create_private_dirs(&self.path)?;
+        warren_platform::private::create_private_dirs(&self.path)?;
         // A folder with another name was chosen by the user, and may contain files that are not ours.
         if !self.path.ends_with(NAME) {
             return lchown(&self.path, Some(RABBITMQ_ID), Some(RABBITMQ_ID));

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use warren_machine::private::{Existing, open_private};
+use warren_platform::private::{Existing, open_private};
 
 use super::data_dir::{DataDir, RABBITMQ_ID};
 use super::{expected_files, node_name};

@@ -8,7 +8,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use warren_machine::private::{Existing, create_private_dirs, open_private};
+use warren_platform::private::{Existing, create_private_dirs, open_private};
 
 use super::data_dir::DataDir;
 use super::env_file::EnvFile;

@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 use warren_core::broker::ids::MailboxLayout;
 use warren_core::broker::topology::{Command, Topology};
 use warren_core::protocol::error::Cause;
-use warren_machine::task;
 use warren_node::{Control, ControlError};
+use warren_platform::task;
 
 use super::at_start::StartImport;
 use super::boundary::{Boundary, BoundaryCheck};

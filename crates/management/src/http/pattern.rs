@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use warren_core::broker::policy::Pattern;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::error::ApiError;
 

@@ -16,9 +16,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
-use warren_machine::task;
 use warren_node::websocket::has_public_host;
 use warren_node::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
+use warren_platform::task;
 
 use super::unread_body::RequestBody;
 use super::{Peer, handle_request};
@@ -123,7 +123,7 @@ fn serve_connection(
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     // hyper takes the date from the real clock, which would make two runs of a simulation differ.
-    builder.auto_date_header(!warren_machine::IS_SIMULATED);
+    builder.auto_date_header(!warren_platform::IS_SIMULATED);
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(WRITE_TIMEOUT));
     let connection = builder.serve_connection(TokioIo::new(Box::pin(stream)), service).with_upgrades();

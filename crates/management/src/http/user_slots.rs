@@ -13,7 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use warren_machine::task;
+use warren_platform::task;
 
 /// Size of the parts in which a response is passed on. The HTTP server copies each part.
 pub(super) const PART_BYTES: usize = 64 << 10;

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::body::Frame;
 use tokio::sync::mpsc;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::text::Text;
 

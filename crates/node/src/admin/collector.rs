@@ -349,7 +349,7 @@ pub(crate) async fn node_stats_with(admin: &Admin, totals: &OwnTotals) -> NodeSt
         now_ms: shared.clock.now_ms(),
         process_id: std::process::id(),
         stopped: shared.stopped_parts.list(),
-        processors: warren_machine::thread::cores() as u64,
+        processors: warren_platform::thread::cores() as u64,
         resources: ResourceStats {
             memory_alarm: alarms.has_memory_alarm(),
             disk_alarm: alarms.has_disk_alarm(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use warren_config::Config;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::topology::Topology;
-use warren_machine::task;
+use warren_platform::task;
 
 use crate::admin::Admin;
 use crate::admin::collector::node_stats_with;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use warren_machine::time::{Instant, TimerInstant, for_timers, unix_time, uptime_us};
+use warren_platform::time::{Instant, TimerInstant, for_timers, unix_time, uptime_us};
 use warren_storage::{StateFile, StorageError};
 
 /// Smaller differences from the system clock are ignored.

@@ -13,7 +13,7 @@ pub(crate) struct ConcurrentMap<K: Eq + Hash, V>(DashMap<K, V, HashState>);
 
 impl<K: Eq + Hash, V> Default for ConcurrentMap<K, V> {
     fn default() -> Self {
-        let shards = (warren_machine::thread::cores() * 4).next_power_of_two();
+        let shards = (warren_platform::thread::cores() * 4).next_power_of_two();
         Self(DashMap::with_hasher_and_shard_amount(HashState::default(), shards))
     }
 }

@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 
 use warren_core::broker::topology::Topology;
-use warren_machine::sync::{read, write};
-use warren_machine::task;
+use warren_platform::sync::{read, write};
+use warren_platform::task;
 
 use crate::base::signal::Signal;
 

@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use warren_machine::net::{TcpListener, TcpSocket};
+use warren_platform::net::{TcpListener, TcpSocket};
 
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 1024;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::Accept;
 use warren_config::Config;
-use warren_machine::net::{TcpListener, TcpStream};
+use warren_platform::net::{TcpListener, TcpStream};
 
 use super::bound_socket::BoundSocket;
 use super::connection::ByteStream;

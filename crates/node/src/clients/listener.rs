@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use warren_config::{Config, Port};
-use warren_machine::net::{TcpListener, TcpStream};
-use warren_machine::task;
+use warren_platform::net::{TcpListener, TcpStream};
+use warren_platform::task;
 
 use super::bound_socket::BoundSocket;
 use super::{proxy, websocket};

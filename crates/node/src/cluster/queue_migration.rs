@@ -21,7 +21,7 @@ use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
 use warren_core::broker::source::Source;
 use warren_core::broker::topology::{Command, QueueEntry};
-use warren_machine::{sometimes, task};
+use warren_platform::{sometimes, task};
 
 use crate::base::events::topology::INTERNAL_USER;
 use crate::base::inputs::{ClientInput, ClientLink};

@@ -115,7 +115,7 @@ impl RaftDriver {
             if self.waiting.is_empty() {
                 self.append(std::mem::take(&mut work.appends), 0);
             } else {
-                warren_machine::sometimes!("records of a group wait behind a large body");
+                warren_platform::sometimes!("records of a group wait behind a large body");
                 self.waiting.append(&mut work.appends);
             }
         }

@@ -11,7 +11,7 @@ use std::io::Write;
 use std::path::Path;
 
 use warren_config::Config;
-use warren_machine::fs::{self, Existing, File};
+use warren_platform::fs::{self, Existing, File};
 use warren_storage::StorageError;
 
 use crate::base::cluster::ClusterState;

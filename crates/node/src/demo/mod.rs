@@ -23,8 +23,8 @@ use warren_core::protocol::properties::{self, Properties};
 use warren_core::protocol::server_frames::{FRAME_MAX, ReceivedMessage, ServerInput};
 use warren_core::protocol::table::from_field_table;
 use warren_core::protocol::uri::AmqpUri;
-use warren_machine::net::TcpStream;
-use warren_machine::{random, task};
+use warren_platform::net::TcpStream;
+use warren_platform::{random, task};
 
 use super::shovels::client::{AmqpClient, CHANNEL, describe_unexpected};
 use crate::admin::control::Control;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_machine::task;
+use warren_platform::task;
 
 use crate::base::clock::Clock;
 use crate::base::shutdown::Shutdown;

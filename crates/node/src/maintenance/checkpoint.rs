@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use warren_core::broker::ids::{Home, METADATA_GROUP, QueueId};
-use warren_machine::{sometimes, task};
+use warren_platform::{sometimes, task};
 use warren_replication::shard_of;
 use warren_storage::{LogHandle, LogPosition};
 

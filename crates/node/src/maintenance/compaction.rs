@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{ChunkSize, compact_chunk, measure_chunk, part_count};
-use warren_machine::{IS_SIMULATED, sometimes};
+use warren_platform::{IS_SIMULATED, sometimes};
 use warren_storage::{ColdBatch, ColdStore, StorageError};
 
 use crate::base::resources::machine;

@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 
 use warren_config::Config;
-use warren_machine::fs::{self, Existing};
+use warren_platform::fs::{self, Existing};
 use warren_storage::ColdOptions;
 
 use crate::base::resources::machine;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use warren_core::broker::ids::NODES_MAX;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
-use warren_machine::task;
+use warren_platform::task;
 
 use crate::base::inputs::ClientInput;
 use crate::base::resources::disk_budget::{Returns, margin_bytes};
@@ -150,7 +150,7 @@ impl ResourceMonitor {
             self.checks_until_trim = CHECKS_PER_TRIM;
             let allocate = || drop(std::hint::black_box(Box::new(0_u8)));
             // If the system has no thread left, the next check tries again.
-            let _ = warren_machine::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);
+            let _ = warren_platform::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);
         }
     }
 

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::queue::part_count;
-use warren_machine::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use warren_machine::thread::{self, JoinHandle};
+use warren_platform::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use warren_platform::thread::{self, JoinHandle};
 use warren_storage::cold::ChunkState;
 use warren_storage::log::LogScrub;
 use warren_storage::{ColdStore, DamageCount, LogHandle, StorageError};

@@ -7,7 +7,7 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::topology::{Command, QueueEntry};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
 use warren_core::protocol::reply_code::ReplyCode;
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use super::reply::CommandReplyTo;
 use crate::base::current_topology::CurrentTopology;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use warren_core::broker::topology::{Outcome, QueueEntry, Topology};
 use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_machine::task;
+use warren_platform::task;
 
 use crate::base::containment::planted_panic;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use warren_core::broker::ids::{GroupId, Home, QueueId};
 use warren_core::broker::role::QueueRole;
 use warren_core::broker::topology::{Outcome, QueueEntry, Topology};
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};
 use crate::base::queue_mailboxes::QueueMailboxes;

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
-use warren_machine::sync::mpsc::{Receiver, Sender, channel};
-use warren_machine::thread::{self, JoinHandle};
+use warren_platform::sync::mpsc::{Receiver, Sender, channel};
+use warren_platform::thread::{self, JoinHandle};
 use warren_storage::{ColdBatch, ColdStore, LogHandle, SnapshotScope, StorageError};
 
 use super::shard::take_up_to;

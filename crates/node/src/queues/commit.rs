@@ -30,7 +30,7 @@ use warren_core::broker::source::Source;
 use warren_core::broker::undeliverable::ObjectName;
 use warren_core::debug_unreachable;
 use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use super::transfer::TaskTransfers;
 use crate::base::clock::Clock;

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_core::broker::ids::QueueId;
-use warren_machine::sync::mpsc::{Receiver, Sender, channel};
-use warren_machine::thread::JoinHandle;
-use warren_machine::{sometimes, thread};
+use warren_platform::sync::mpsc::{Receiver, Sender, channel};
+use warren_platform::thread::JoinHandle;
+use warren_platform::{sometimes, thread};
 use warren_storage::{ColdStore, SnapshotRestore, SnapshotScope, StorageError};
 
 use crate::base::hold::KeptChunks;

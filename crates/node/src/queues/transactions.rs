@@ -23,7 +23,7 @@ use warren_core::broker::maps::Map;
 use warren_core::broker::queue::record::LogRecord;
 use warren_core::broker::queue::{QueueCommand, Reserved, record};
 use warren_core::debug_unreachable;
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 use warren_storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
 
 use super::shard::take_up_to;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::inputs::{ClientInput, ClientLink};

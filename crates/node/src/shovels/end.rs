@@ -41,7 +41,7 @@ impl ReconnectDelays {
     pub(super) fn take_next(&mut self) -> Duration {
         let delay = self.next;
         self.next = delay.saturating_mul(2).min(RECONNECT_DELAY_MAX).max(self.first);
-        delay - delay / 1000 * (warren_machine::random::u32().unwrap_or(0) % 250)
+        delay - delay / 1000 * (warren_platform::random::u32().unwrap_or(0) % 250)
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use warren_core::protocol::server_frames::{RawFrame, close_ok_frame, closing_frame, is_channel_close};
 use warren_core::protocol::uri::AmqpUri;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::client::{AmqpClient, CHANNEL, Handshake};
 use super::end::Side;

@@ -9,7 +9,7 @@ use tokio::sync::{Notify, Semaphore, SetOnce, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use warren_core::broker::shovel::{Shovel, ShovelId};
-use warren_machine::task;
+use warren_platform::task;
 
 use super::budget::Sockets;
 use super::federation::{LinkShovels, clean_up};

@@ -11,8 +11,8 @@ use tokio_rustls::TlsConnector;
 use warren_config::Config;
 use warren_core::broker::topology::{Topology, User};
 use warren_core::protocol::uri::AmqpUri;
-use warren_machine::net::TcpStream;
-use warren_machine::task;
+use warren_platform::net::TcpStream;
+use warren_platform::task;
 
 use super::budget::{CountedSocket, SocketPermit};
 use super::tls;

@@ -215,7 +215,7 @@ impl Node {
                 is_new_cluster: groups.is_new_cluster,
                 run: member.membership.run,
                 index: metadata_index,
-                spawn: Box::new(|job| drop(warren_machine::task::spawn_blocking(job))),
+                spawn: Box::new(|job| drop(warren_platform::task::spawn_blocking(job))),
                 on_failure: self.on_failure(),
             },
             now_ms,

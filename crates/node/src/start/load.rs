@@ -8,7 +8,7 @@ use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
 use warren_core::broker::queue::{chunk_fits, part_count};
 use warren_core::broker::topology::Topology;
 use warren_core::debug_unreachable;
-use warren_machine::task;
+use warren_platform::task;
 use warren_replication::shard_of;
 use warren_storage::log::{LostRecords, READABLE_SHARDS};
 use warren_storage::{
@@ -28,7 +28,7 @@ use crate::start::recover::{RecoveredState, Salvage, recover};
 
 pub(super) fn shard_count(config: &Config) -> u16 {
     match config.node.shards {
-        0 => u16::try_from(warren_machine::thread::cores()).unwrap_or(1),
+        0 => u16::try_from(warren_platform::thread::cores()).unwrap_or(1),
         shards => shards,
     }
 }

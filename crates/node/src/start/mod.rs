@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use warren_config::{Config, Port};
 use warren_core::broker::ids::{METADATA_GROUP, MailboxLayout};
 use warren_core::broker::topology::{Command, Topology};
-use warren_machine::task;
+use warren_platform::task;
 use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 
 use crate::admin::Admin;
@@ -249,7 +249,7 @@ impl Node {
         let (control, failed) =
             (self.control(), |error: &dyn std::fmt::Display| StartError::System(error.to_string()));
         // Federation tells sites apart by their names, and would take two with the same one for a loop.
-        let number = || warren_machine::random::u32().map_err(|error| failed(&error));
+        let number = || warren_platform::random::u32().map_err(|error| failed(&error));
         let name = format!("warren-{:08x}{:04x}", number()?, number()? >> 16);
         control.apply(Command::SetDefaultClusterName { name }).await.map_err(|error| failed(&error))?;
         let result = if skip_default_user {

@@ -2,7 +2,7 @@
 
 use warren_config::Config;
 use warren_core::broker::ids::MailboxLayout;
-use warren_machine::net::TcpListener;
+use warren_platform::net::TcpListener;
 
 use super::failure::StartError;
 use crate::base::clock::ReportedTime;

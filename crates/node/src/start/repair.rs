@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, QueueId};
 use warren_core::broker::queue::part_count;
 use warren_core::broker::topology::{Row, Topology};
-use warren_machine::fs::{self, Existing, File};
+use warren_platform::fs::{self, Existing, File};
 use warren_replication::Damage;
 use warren_storage::cold::ColdLosses;
 use warren_storage::{ColdStore, StorageError};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use warren_core::broker::ids::Home;
 use warren_core::broker::queue::Queue;
 use warren_core::broker::topology::QueueEntry;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::Node;
 use crate::admin::{findings, sampler, storage};

@@ -10,9 +10,9 @@ use warren_core::broker::queue::{Effect, Options, Queue, QueueCommand, join_part
 use warren_core::broker::source::Source;
 use warren_core::broker::topology::{Change, Topology};
 use warren_core::broker::undeliverable::Undeliverable;
-use warren_machine::control::Conditions;
-use warren_machine::{control, fs};
 use warren_node::SavedMessage;
+use warren_platform::control::Conditions;
+use warren_platform::{control, fs};
 use warren_storage::{ColdOptions, ColdStore, Log, LogOptions, SnapshotRestore, SyncPolicy};
 
 const RECORD_HEADER_BYTES: usize = 24;

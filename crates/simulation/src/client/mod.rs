@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 
 use crate::codec::{Decoder, Encoder};
 use crate::machines::{Port, address};

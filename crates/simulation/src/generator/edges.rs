@@ -2,7 +2,7 @@
 //! be able to store it, and to start with it again.
 
 use serde_json::{Value, json};
-use warren_machine::Random;
+use warren_platform::Random;
 
 use crate::scenario::{NodeId, Op};
 

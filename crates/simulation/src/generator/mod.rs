@@ -14,7 +14,7 @@ pub(crate) mod real_time;
 mod requests;
 mod swarm;
 
-use warren_machine::Random;
+use warren_platform::Random;
 
 use crate::scenario::{
     ClientId, ClientSpec, Exchange, Feature, Hardware, Limits, NodeId, Op, Publish, QueueId, QueueSpec,

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_machine::Random;
+use warren_platform::Random;
 
 type Switches = &'static [&'static str];
 

@@ -212,7 +212,7 @@ impl Machines {
 
 impl RealNode {
     fn new() -> Self {
-        let dir = TempDir::with_prefix("warren-machine-").unwrap();
+        let dir = TempDir::with_prefix("warren-platform-").unwrap();
         let (log, image) = (dir.path().join("log"), dir.path().join("image"));
         fs::write(&log, "").and_then(|()| File::create(&image)?.set_len(DISK_BYTES)).unwrap();
         let (log, (process, starts, is_upgraded, is_stopping)) =

@@ -16,10 +16,10 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use warren_config::{Config, EffectiveConfig, Overlay};
-pub(crate) use warren_machine::control::Report;
-use warren_machine::control::{self, Conditions, Crash, Host};
 use warren_management::{self as management, definitions};
 use warren_node::{FileLimits, HttpListeners, Node};
+pub(crate) use warren_platform::control::Report;
+use warren_platform::control::{self, Conditions, Crash, Host};
 
 use super::{NEXT_VERSION, Port, name};
 use crate::scenario::{Fault, NodeId, Setup, TrapEffect};
@@ -301,7 +301,7 @@ fn start_logging() {
         write!(
             line,
             "{:>9.3} {host:<4}",
-            Duration::from_micros(warren_machine::time::uptime_us()).as_secs_f64()
+            Duration::from_micros(warren_platform::time::uptime_us()).as_secs_f64()
         )
     };
     let printed = crate::variable("TRACE").map(|filter| {

@@ -82,7 +82,7 @@ pub(super) struct History {
 }
 
 pub(crate) fn now() -> Time {
-    warren_machine::time::uptime_us() / 1000
+    warren_platform::time::uptime_us() / 1000
 }
 
 impl History {

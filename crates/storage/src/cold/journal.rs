@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use warren_machine::fs::{self, Existing, File};
-use warren_machine::{random, sometimes};
+use warren_platform::fs::{self, Existing, File};
+use warren_platform::{random, sometimes};
 
 use super::MemoryFiles;
 use super::batch::{BatchOperation, ColdBatch, Family};

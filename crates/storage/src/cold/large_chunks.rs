@@ -29,8 +29,8 @@ use std::{
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
-use warren_machine::fs::{Existing, File};
-use warren_machine::{fs, sync};
+use warren_platform::fs::{Existing, File};
+use warren_platform::{fs, sync};
 
 use super::batch::ALL_SEQS;
 use crate::{
@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// Chunks of at least this size, in bytes, get a file.
-const LARGE_CHUNK_BYTES: usize = if warren_machine::IS_SIMULATED { 60_000 } else { 4 << 20 };
+const LARGE_CHUNK_BYTES: usize = if warren_platform::IS_SIMULATED { 60_000 } else { 4 << 20 };
 /// Number of shared buffers whose files are remembered. Chunks of older ones get a file of their own.
 const SHARED_FILES_MAX: usize = 1024;
 /// The store is flushed when the files of settled chunks that wait for a flush have this size, in bytes.

@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::{
     ColdStore,

@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::FileExt,
 };
 
-use warren_machine::fs::{File, set_direct};
+use warren_platform::fs::{File, set_direct};
 
 use super::file::LogFile;
 use crate::unreadable::is_lost_data;

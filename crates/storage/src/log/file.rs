@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, IoSlice, Write};
 
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::{SyncPolicy, direct_io::DirectFile};
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_machine::{
+use warren_platform::{
     sync::{Condvar, mpsc},
     thread::{self, JoinHandle},
     time::Instant,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::{
     Entry, Log,

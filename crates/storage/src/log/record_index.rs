@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::{
     StoredRecord,

@@ -2,7 +2,7 @@
 
 use std::{io, ops::Range, os::unix::fs::FileExt, path::Path};
 
-use warren_machine::fs::{self, File};
+use warren_platform::fs::{self, File};
 
 use super::{
     Entry, LogOptions, LogWriter, READABLE_SHARDS,
@@ -136,7 +136,7 @@ fn first_header(dir: &Path, files: &SegmentFiles) -> Result<SegmentHeader, Stora
     for number in &files.spares {
         segment::remove(&spare_path(dir, *number))?;
     }
-    let salt = warren_machine::random::u32()
+    let salt = warren_platform::random::u32()
         .map_err(io::Error::other)
         .map_err(StorageError::io("generate a salt for", dir))?;
     Ok(SegmentHeader { number: files.next_number(), salt, previous_end: 0 })

@@ -4,7 +4,7 @@
 use std::io;
 
 use bytes::Bytes;
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::record::{BodyReference, Form, RECORD_ALIGNMENT, RECORD_HEADER_LEN, RecordHeader};
 use crate::shared_buffers::share;

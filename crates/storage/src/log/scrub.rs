@@ -3,7 +3,7 @@
 
 use std::io;
 
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::{
     scan::Scan,
@@ -80,5 +80,5 @@ fn verify(table: &SegmentTable, header: &SegmentHeader, from: u64, end: u64) -> 
 /// Makes the next step read from the disk. The page cache may have a good copy of a damaged sector.
 fn forget_cached(file: &File, offset: u64) {
     // If this fails, damage is found after the system has dropped the pages by itself.
-    warren_machine::fs::forget_cached(file, offset, 2 * STEP_BYTES);
+    warren_platform::fs::forget_cached(file, offset, 2 * STEP_BYTES);
 }

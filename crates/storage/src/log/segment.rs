@@ -16,8 +16,8 @@ use std::{
 
 use crc32c::crc32c;
 use rustix::io::Errno;
-use warren_machine::fs::{self, Existing, File};
-use warren_machine::{sync::mpsc, time::Instant};
+use warren_platform::fs::{self, Existing, File};
+use warren_platform::{sync::mpsc, time::Instant};
 
 use crate::{
     directory::{list, sync_dir},

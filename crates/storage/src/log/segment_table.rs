@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use warren_machine::fs;
+use warren_platform::fs;
 
 use super::{
     LogOptions, LogPosition,

@@ -9,7 +9,7 @@
 
 use std::{io, ops::Range, os::unix::fs::FileExt, path::Path};
 
-use warren_machine::fs::File;
+use warren_platform::fs::File;
 
 use super::segment::segment_path;
 

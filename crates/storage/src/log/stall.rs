@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use warren_machine::{sync::Condvar, time::Instant};
+use warren_platform::{sync::Condvar, time::Instant};
 
 use super::metrics::DiskCounters;
 use crate::lock;

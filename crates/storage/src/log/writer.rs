@@ -21,7 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use warren_machine::{thread, time::Instant};
+use warren_platform::{thread, time::Instant};
 
 use super::{
     Append, LogHandle, LogOptions, LogPosition, READABLE_SHARDS, SyncPolicy,
@@ -165,7 +165,7 @@ impl LogWriter {
     #[cfg(test)]
     pub(super) fn with_file_wrapper(mut self, file_wrapper: FileWrapper) -> Self {
         let mut file =
-            warren_machine::fs::File::options().read(true).write(true).open(&self.active.path).unwrap();
+            warren_platform::fs::File::options().read(true).write(true).open(&self.active.path).unwrap();
         std::io::Seek::seek(&mut file, std::io::SeekFrom::Start(self.active.end)).unwrap();
         self.active.file = file_wrapper(file, self.active.end).unwrap();
         self.file_wrapper = file_wrapper;

@@ -29,7 +29,7 @@ use warren_config::Config;
 use warren_core::broker::topology::{Command, Topology};
 use warren_core::protocol::error::{AmqpError, Cause};
 use warren_core::protocol::reply_code::ReplyCode;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::logging::Logging;
 use super::messages::handle::Messages;

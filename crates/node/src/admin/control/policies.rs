@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use warren_core::broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
 use warren_core::broker::topology::{Command, MatchedObject, Topology};
 use warren_core::broker::trace;
-use warren_machine::time::thread_cpu_time;
+use warren_platform::time::thread_cpu_time;
 
 use super::{Control, ControlError, QueueSpec};
 use crate::lock;

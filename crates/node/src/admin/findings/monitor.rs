@@ -12,7 +12,7 @@ use warren_core::broker::queue::ConsumerId;
 use warren_core::broker::role::QueueRole;
 use warren_core::broker::shovel::ShovelId;
 use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_machine::task;
+use warren_platform::task;
 
 use super::budget::Budgets;
 use super::leaks::{self, Hoards};

@@ -5,7 +5,7 @@ use warren_core::broker::policy::{PolicyScope, PolicySpec};
 use warren_core::broker::shovel;
 use warren_core::broker::topology::{BindingEntry, Command, Outcome, QueueEntry, UserLimits, VhostLimits};
 use warren_core::protocol::json::value_from_json;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::emit::{EventFields, number, text};
 use crate::base::events::Events;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use warren_machine::fs::{self, read_to_string};
+use warren_platform::fs::{self, read_to_string};
 use warren_storage::ColdOptions;
 
 /// Number of HTTP listeners, and the maximum number of connections for each.

@@ -135,9 +135,9 @@ fn import_argon2(hash: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Fails if the system has no random numbers for the salt.
-pub fn rabbitmq_hash(password: &str) -> Result<String, warren_machine::random::Error> {
+pub fn rabbitmq_hash(password: &str) -> Result<String, warren_platform::random::Error> {
     let mut salt = [0; SALT_BYTES];
-    warren_machine::random::fill(&mut salt)?;
+    warren_platform::random::fill(&mut salt)?;
     let digest = digest(&SHA256, &[&salt, password.as_bytes()].concat());
     Ok(STANDARD.encode([&salt, digest.as_ref()].concat()))
 }

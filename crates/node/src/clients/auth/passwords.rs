@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use argon2::password_hash::PasswordHasher;
 use argon2::{Algorithm, Argon2, Params, Version};
 use tokio::sync::Semaphore;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::hashes::StoredHash;
 use crate::base::concurrent_map::ConcurrentMap;
@@ -49,7 +49,7 @@ impl Passwords {
 /// Hashing takes milliseconds of CPU time and megabytes of memory, so the number of concurrent computations
 /// is limited.
 static HASHING_PERMITS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(warren_machine::thread::cores()));
+    LazyLock::new(|| Semaphore::new(warren_platform::thread::cores()));
 
 /// Runs hashing work on a blocking thread, limited by [`HASHING_PERMITS`].
 ///
@@ -75,7 +75,7 @@ pub(crate) fn hash_password(password: &str) -> Result<String, String> {
     let params = Params::new(8 * 1024, 2, 1, None).map_err(|error| error.to_string())?;
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
     let mut salt = [0; 16];
-    warren_machine::random::fill(&mut salt).map_err(|error| error.to_string())?;
+    warren_platform::random::fill(&mut salt).map_err(|error| error.to_string())?;
     let hash = argon2.hash_password_with_salt(password.as_bytes(), &salt);
     Ok(hash.map_err(|error| error.to_string())?.to_string())
 }

@@ -242,7 +242,7 @@ impl Context {
 /// Returns `prefix` and 22 random characters, as RabbitMQ names queues (`amq.gen-`) and consumers (`amq.ctag-`).
 pub(super) fn generate_name(prefix: &str) -> Result<String, AmqpError> {
     let mut random = [0u8; 16];
-    warren_machine::random::fill(&mut random).map_err(|error| {
+    warren_platform::random::fill(&mut random).map_err(|error| {
         let text = format!("cannot generate a name: the system returns no random numbers ({error})");
         AmqpError::connection(ReplyCode::InternalError, text)
     })?;

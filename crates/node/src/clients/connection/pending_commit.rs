@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use warren_core::broker::channel::ChannelId;
 use warren_core::protocol::error::AmqpError;
 use warren_core::protocol::reply_code::ReplyCode;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::Client;
 use super::block::CHECK_INTERVAL_MS;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use warren_core::protocol::connection::CloseReason;
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 
 use super::driver::Driver;
 
@@ -62,7 +62,7 @@ impl Socket {
     /// ahead are known.
     pub(super) fn has_unread_bytes(&self) -> bool {
         match self {
-            Self::Plain(socket) => warren_machine::net::has_unread_bytes(socket),
+            Self::Plain(socket) => warren_platform::net::has_unread_bytes(socket),
             Self::Buffered(stream) => stream.read_position < stream.read.len(),
             Self::Translated(driver) => driver.has_unread_bytes(),
         }
@@ -81,7 +81,7 @@ impl Socket {
     #[inline]
     pub(super) fn try_read(&mut self, into: &mut Vec<u8>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         match self {
-            Self::Plain(socket) => match warren_machine::net::try_read(socket, into) {
+            Self::Plain(socket) => match warren_platform::net::try_read(socket, into) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
                 result => Poll::Ready(result),
             },

@@ -12,7 +12,7 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 use warren_core::broker::ids::{NODES_MAX, NodeId, RunNumber};
-use warren_machine::fs::{self, Existing, File};
+use warren_platform::fs::{self, Existing, File};
 
 const FILE: &str = "cluster.toml";
 const COPY: &str = "cluster.copy";

@@ -521,7 +521,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         if self.other_seeds().next().is_none() {
             return Err("cluster.seeds contains no other node; add a member of the cluster".to_owned());
         }
-        if ["log", "cold"].iter().any(|folder| warren_machine::fs::is_present(self.data_dir.join(folder))) {
+        if ["log", "cold"].iter().any(|folder| warren_platform::fs::is_present(self.data_dir.join(folder))) {
             return Err(format!(
                 "this node cannot join a cluster because its data directory {dir} already contains data. \
                  Start it with an empty data directory, or create the cluster on this node (cluster.seeds \
@@ -560,7 +560,7 @@ impl<S: SeedTransport> Formation<'_, S> {
 }
 
 fn random() -> Result<u64, String> {
-    warren_machine::random::u64().map_err(|error| format!("the system provides no random numbers: {error}"))
+    warren_platform::random::u64().map_err(|error| format!("the system provides no random numbers: {error}"))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use warren_core::broker::ids::{GroupId, QueueId};
 use warren_core::broker::queue::Queue;
-use warren_machine::witness;
+use warren_platform::witness;
 
 /// After the same entry, a queue is the same on the leader and on each follower.
 ///

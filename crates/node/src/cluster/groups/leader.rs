@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use warren_core::broker::ids::{GroupId, NodeId, QueueId};
 use warren_core::broker::queue::QueueCommand;
 use warren_core::broker::topology::QueueEntry;
-use warren_machine::IS_SIMULATED;
+use warren_platform::IS_SIMULATED;
 use warren_replication::Group;
 
 use super::consumer_recovery::ConsumerRecovery;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_core::broker::ids::{NODES_MAX, NodeId, QueueId};
 use warren_core::debug_unreachable;
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 use warren_replication::{Damage, Role};
 use warren_storage::{ColdStore, StorageError};
 

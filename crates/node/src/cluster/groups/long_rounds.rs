@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::GroupTask;
 use crate::cluster::peer::PeerMessage;

@@ -8,7 +8,7 @@ use warren_core::broker::maps::Map;
 use warren_core::broker::queue::{MemoryPressure, Queue};
 use warren_core::broker::topology::QueueEntry;
 use warren_core::debug_unreachable;
-use warren_machine::IS_SIMULATED;
+use warren_platform::IS_SIMULATED;
 use warren_replication::{CommittedEntry, shard_of};
 use warren_storage::{StorageError, SyncPolicy};
 

@@ -12,7 +12,7 @@ use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
 use warren_core::broker::queue::QueueCounts;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::versions::ClusterVersion;
-use warren_machine::task;
+use warren_platform::task;
 use warren_replication::MembersChange;
 
 use super::{Environment, KnownNodes};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use warren_core::broker::ids::NodeId;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::planner::Planner;
 use super::{Environment, Manager};

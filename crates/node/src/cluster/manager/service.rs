@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use warren_core::broker::ids::NodeId;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::environment::Environment;
 use super::node_environment::{NO_ANSWER, NO_LINK, NodeEnvironment};

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use warren_core::broker::ids::{Home, NodeId, QueueId};
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use warren_machine::net::{TcpListener, TcpStream};
-use warren_machine::task;
+use warren_platform::net::{TcpListener, TcpStream};
+use warren_platform::task;
 
 use super::connection::Connection;
 use super::link_handshake::{LinkError, NOT_A_MEMBER, Stream, accept_peer, configure_socket};

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 use warren_core::broker::versions::FIRST;
-use warren_machine::net::TcpStream;
+use warren_platform::net::TcpStream;
 
 use super::LinkOptions;
 use crate::cluster::transport::handshake::{
@@ -134,7 +134,7 @@ pub(super) fn new_hello(
 async fn connect(options: &LinkOptions, address: &str) -> Result<TcpStream, LinkError> {
     let mut problem = LinkError::Other(format!("{address} is not a valid address"));
     let mut was_refused = true;
-    let found = timeout(options.connect_timeout, warren_machine::net::lookup_host(address)).await;
+    let found = timeout(options.connect_timeout, warren_platform::net::lookup_host(address)).await;
     for address in found.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))? {
         match connect_to(options, address).await {
             Ok(socket) => return Ok(socket),
@@ -162,7 +162,7 @@ async fn connect_to(options: &LinkOptions, address: SocketAddr) -> Result<TcpStr
 pub(super) fn configure_socket(socket: &TcpStream) -> Result<(), LinkError> {
     socket.set_nodelay(true)?;
     // If only the outgoing direction is broken, data still arrives, so missing input does not reveal it.
-    warren_machine::net::set_user_timeout(socket, TCP_USER_TIMEOUT_MS)?;
+    warren_platform::net::set_user_timeout(socket, TCP_USER_TIMEOUT_MS)?;
     Ok(())
 }
 
@@ -275,6 +275,6 @@ pub(super) async fn read_frame(stream: &mut Stream, bytes_max: usize) -> Result<
 
 fn nonce() -> Result<Nonce, LinkError> {
     let mut nonce = Nonce::default();
-    warren_machine::random::fill(&mut nonce).map_err(|error| LinkError::Other(error.to_string()))?;
+    warren_platform::random::fill(&mut nonce).map_err(|error| LinkError::Other(error.to_string()))?;
     Ok(nonce)
 }

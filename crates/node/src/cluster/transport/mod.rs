@@ -40,8 +40,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use warren_core::broker::ids::NodeId;
-use warren_machine::net::TcpListener;
-use warren_machine::task;
+use warren_platform::net::TcpListener;
+use warren_platform::task;
 use warren_storage::log::PAYLOAD_BYTES_MAX;
 
 use crate::base::clock::Clock;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_machine::net::{TcpListener, TcpStream};
+use warren_platform::net::{TcpListener, TcpStream};
 
 use super::link_handshake::LinkError;
 use crate::base::connections::slots::{ConnectionSlot, ConnectionSlots};

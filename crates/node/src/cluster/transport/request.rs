@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use warren_machine::net::TcpListener;
-use warren_machine::task;
+use warren_platform::net::TcpListener;
+use warren_platform::task;
 
 use super::link_handshake::{LinkError, Stream, accept_peer, dial, new_hello, read_frame, write_frame};
 use super::pending_handshakes::{PendingHandshakes, run_handshake};

@@ -14,7 +14,7 @@ use warren_core::broker::ids::{Home, QueueId};
 use warren_core::broker::queue::{CommitKey, ForwardedPart};
 use warren_core::broker::source::Source;
 use warren_core::broker::topology::QueueEntry;
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use super::blockers::Blocker;
 use super::core::Core;

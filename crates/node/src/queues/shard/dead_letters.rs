@@ -15,7 +15,7 @@ use warren_core::broker::source::Source;
 use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::broker::undeliverable::Reason;
 use warren_core::debug_unreachable;
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use super::blockers::{Blocker, Blockers};
 use super::core::Core;

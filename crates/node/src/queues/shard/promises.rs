@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use warren_core::broker::ids::QueueId;
 use warren_core::broker::queue::{QueueCommand, TransactionId};
-use warren_machine::{sometimes, task};
+use warren_platform::{sometimes, task};
 
 use super::core::Core;
 use crate::base::inputs::ShardInput;

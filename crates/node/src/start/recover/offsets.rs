@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use warren_machine::fs::{self, Existing, File};
+use warren_platform::fs::{self, Existing, File};
 use warren_storage::StorageError;
 
 const FILE: &str = "OFFSETS";

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use rocksdb::{BottommostLevelCompaction, ColumnFamily, CompactOptions};
-use warren_machine::fs;
+use warren_platform::fs;
 
 use super::{Rocks, locations, rocksdb_error};
 use crate::cold::engine::Engine;

@@ -17,7 +17,7 @@ use std::path::Path;
 
 use crc32c::crc32c;
 
-use warren_machine::private::{Existing, open_private};
+use warren_platform::private::{Existing, open_private};
 
 use super::salvage::{files, put_part};
 use super::{Rocks, blob_file};

@@ -15,7 +15,7 @@ use std::{
 
 use rocksdb::DB;
 
-use warren_machine::private::{Existing, open_private};
+use warren_platform::private::{Existing, open_private};
 
 use super::options::BLOB_BYTES_MIN;
 use super::pending_parts::PendingParts;

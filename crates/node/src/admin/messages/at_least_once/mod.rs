@@ -17,7 +17,7 @@ use warren_core::broker::ids::QueueId;
 use warren_core::broker::maps::Map;
 use warren_core::broker::role::QueueRole;
 use warren_core::broker::topology::QueueEntry;
-use warren_machine::task;
+use warren_platform::task;
 
 use crate::admin::Admin;
 use crate::admin::messages::filter::MessageFilter;

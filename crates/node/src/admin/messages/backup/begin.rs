@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use warren_core::broker::ids::{Home, NodeId, QueueId};
 use warren_core::broker::queue::Unfinished;
 use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_machine::{random, task};
+use warren_platform::{random, task};
 
 use super::BackupSource;
 use super::requests::BackupError::{Failed, Unavailable};

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use warren_config::Config;
 use warren_core::broker::ids::{GroupId, Home, QueueId};
 use warren_core::broker::queue::SegmentImage;
-use warren_machine::{sometimes, task};
+use warren_platform::{sometimes, task};
 
 use super::pages::KeptQueue;
 use super::requests::BackupError::{Failed, Lost, Unavailable};

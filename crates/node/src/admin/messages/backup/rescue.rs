@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use warren_core::broker::queue::SegmentImage;
 use warren_core::broker::topology::{QueueEntry, Topology};
 use warren_core::protocol::json::table_to_json;
-use warren_machine::fs::{Existing, File};
-use warren_machine::{fs, task};
+use warren_platform::fs::{Existing, File};
+use warren_platform::{fs, task};
 
 use super::file::{Contents, FileWriter};
 use super::selection::source_of;

@@ -11,7 +11,7 @@ use warren_core::broker::seq_set::SeqSet;
 use warren_core::broker::topology::QueueEntry;
 use warren_core::broker::{batch, delivery_count};
 use warren_core::protocol::properties::Properties;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::{ControlError, Messages, control_error};
 use crate::admin::control::no_queue;

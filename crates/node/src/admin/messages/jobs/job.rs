@@ -15,7 +15,7 @@ use warren_core::broker::queue::{
     is_before_ends,
 };
 use warren_core::broker::source::Source;
-use warren_machine::sometimes;
+use warren_platform::sometimes;
 
 use super::handover::follow_leader;
 use super::retry::Retries;

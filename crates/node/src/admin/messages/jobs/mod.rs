@@ -13,7 +13,7 @@ mod transfers;
 
 use std::sync::Arc;
 
-use warren_machine::task;
+use warren_platform::task;
 
 use super::prepare_filter;
 use super::queue_access::{self, QueueAccess};

@@ -8,7 +8,7 @@ use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
 use ureq::Agent;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use warren_config::{Oauth2, usable_key};
-use warren_machine::task;
+use warren_platform::task;
 
 use super::keys::Key;
 

@@ -16,7 +16,7 @@ use warren_core::protocol::inbound::Publish;
 use warren_core::protocol::properties::Properties;
 use warren_core::protocol::reply_code::ReplyCode;
 use warren_core::protocol::translation::{MqttSession, OriginalKind, Will};
-use warren_machine::task;
+use warren_platform::task;
 
 use crate::base::connections::client_ids::{HasMqttClient, HeldId, Usage};
 use crate::clients::Clients;

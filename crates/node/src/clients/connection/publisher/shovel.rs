@@ -11,7 +11,7 @@ use warren_core::broker::batch::Role;
 use warren_core::broker::channel::ChannelId;
 use warren_core::broker::channel::outgoing::PendingConfirms;
 use warren_core::broker::source::Source;
-use warren_machine::task;
+use warren_platform::task;
 
 use super::routing::PublishRoute;
 use super::{Publisher, RoutedPublish, reply_to};

@@ -148,7 +148,7 @@ impl Publisher {
         let content = channel.transaction.as_deref_mut().map(|transaction| {
             // Joining its buffers must not hold up the other tasks of this thread, which send heartbeats.
             match transaction.bytes() >= LARGE_TRANSACTION_BYTES {
-                true => warren_machine::task::block_in_place(|| transaction.finish(now_ms)),
+                true => warren_platform::task::block_in_place(|| transaction.finish(now_ms)),
                 false => transaction.finish(now_ms),
             }
         });

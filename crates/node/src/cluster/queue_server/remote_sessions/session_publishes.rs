@@ -6,7 +6,7 @@ use super::table::BatchRanges;
 use crate::cluster::queue_requests::Response;
 
 /// Minimum number of completed entries before the list is compacted.
-const COMPACT_GAPS_MIN: usize = if cfg!(test) || warren_machine::IS_SIMULATED { 4 } else { 1024 };
+const COMPACT_GAPS_MIN: usize = if cfg!(test) || warren_platform::IS_SIMULATED { 4 } else { 1024 };
 
 /// Pending publishes in the order of their numbers. Their messages are numbered consecutively, so that the
 /// shard can refer to them.
