@@ -2,7 +2,7 @@
 
 # scripts/test runs the unit tests of these crates, and these files of amqp-tests/python. scripts/check excludes exactly
 # these lists, so a new crate or file is tested there without being named.
-QUICK_CRATES=(warren-core)
+QUICK_CRATES=(warren-broker warren-protocol)
 QUICK_PYTHON=(amqp-tests/python/test_{reliable_service,tutorials,confirms,consuming,delays,errors,mistakes,reply_to}.py)
 
 # This test records the answers of a real RabbitMQ, with which the others compare; scripts/conformance runs it.

@@ -23,8 +23,8 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use warren_allocator as _;
+use warren_broker::versions;
 use warren_config::{Config, EffectiveConfig, PortProtocol};
-use warren_core::broker::versions;
 use warren_management as management;
 use warren_management::ProcessRequest;
 use warren_node::{

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
-use warren_core::broker::arguments::{SETTINGS, Setting};
-use warren_core::protocol::uri::HIDDEN_PASSWORD;
+use warren_broker::arguments::{SETTINGS, Setting};
 use warren_management::definitions::Boundary;
 use warren_node::rabbitmq_hash;
+use warren_protocol::uri::HIDDEN_PASSWORD;
 
 use super::access::{Access, Output};
 use super::error::CliError;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::{Map, Value};
-use warren_core::broker::readable::count;
+use warren_broker::readable::count;
 use warren_node::statistics::FailureReason;
 
 use super::access::{Access, Output, VhostAccess};

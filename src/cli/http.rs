@@ -9,7 +9,7 @@ use serde_json::Value;
 use ureq::http::{Request, StatusCode};
 use ureq::tls::{RootCerts, TlsConfig};
 use ureq::{Agent, RequestExt};
-use warren_core::broker::advised_command::AdvisedCommand;
+use warren_broker::advised_command::AdvisedCommand;
 
 use super::access::Target;
 use super::control_socket::SocketConnector;

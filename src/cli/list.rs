@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use warren_core::broker::policy::Pattern;
-use warren_core::broker::spelling::nearest_setting;
+use warren_broker::policy::Pattern;
+use warren_broker::spelling::nearest_setting;
 
 use super::access::Access;
 use super::error::CliError;

@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::{Map, Value, json};
-use warren_core::broker::readable::count;
+use warren_broker::readable::count;
 
 use super::access::{Access, Output, VhostAccess};
 use super::declare::property;

@@ -318,7 +318,7 @@ fn write_man_pages(command: &Command, folder: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use warren_core::broker::advised_command::AdvisedCommand;
+    use warren_broker::advised_command::AdvisedCommand;
 
     use super::*;
 

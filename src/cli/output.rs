@@ -1,7 +1,7 @@
 //! Output as tables that fit the terminal, as JSON, or as tab-separated lines. `terminal` writes and escapes it.
 
 use serde_json::Value;
-use warren_core::broker::{printable, readable};
+use warren_broker::{printable, readable};
 
 use super::access::Output;
 use super::terminal::terminal_width;

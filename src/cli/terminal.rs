@@ -9,7 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use std::process::{Command, Stdio};
 
 use serde::Serialize;
-use warren_core::broker::printable::{escape, escape_json};
+use warren_broker::printable::{escape, escape_json};
 
 /// Moves the cursor to the top left corner, and clears the terminal.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";

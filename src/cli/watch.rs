@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use serde_json::{Value, json};
-use warren_core::broker::readable::{bytes, count};
+use warren_broker::readable::{bytes, count};
 
 use super::access::{Access, Output, VhostAccess};
 use super::error::CliError;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use amq_protocol::protocol::{AMQPClass, channel, connection};
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::connection::Limits;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::translation::{BrokerOutput, Response, Translator, Wires};
+use warren_protocol::connection::CloseReason;
+use warren_protocol::connection::Limits;
+use warren_protocol::error::AmqpError;
+use warren_protocol::translation::{BrokerOutput, Response, Translator, Wires};
 
 use crate::codec::frame::{self, Frame};
 use crate::codec::{Item, Kind};

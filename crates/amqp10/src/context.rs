@@ -1,8 +1,8 @@
 //! The parts of a connection that its sessions and links use.
 
-use warren_core::protocol::connection::Limits;
-pub(crate) use warren_core::protocol::translation::short;
-use warren_core::protocol::translation::{Method, Request, Wires};
+use warren_protocol::connection::Limits;
+pub(crate) use warren_protocol::translation::short;
+use warren_protocol::translation::{Method, Request, Wires};
 
 use crate::channels::Channels;
 use crate::error::{Error, Origin};

@@ -3,10 +3,10 @@
 
 use std::fmt;
 
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::wire::truncate;
+use warren_protocol::connection::CloseReason;
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::wire::truncate;
 
 /// Texts may quote the client, and must fit the smallest frame.
 const TEXT_BYTES_MAX: usize = 380;

@@ -12,8 +12,8 @@
 
 use amq_protocol::protocol::connection::{self, AMQPMethod};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{ClientSettings, Request};
+use warren_protocol::table;
+use warren_protocol::translation::{ClientSettings, Request};
 
 use crate::codec::frame::{self, Frame};
 use crate::codec::{Fields, Item, Kind, Value};

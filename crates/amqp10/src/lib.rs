@@ -1,4 +1,4 @@
-//! AMQP 1.0 as a [translator](warren_core::protocol::translation) to AMQP 0-9-1. The behaviour is that of RabbitMQ 4.2;
+//! AMQP 1.0 as a [translator](warren_protocol::translation) to AMQP 0-9-1. The behaviour is that of RabbitMQ 4.2;
 //! `docs/reference/amqp-1.0.md` has the details. Section numbers refer to the OASIS standard.
 //!
 //! | AMQP 1.0 | AMQP 0-9-1 |

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::protocol::translation::{BrokerOutput, Request};
+use warren_protocol::translation::{BrokerOutput, Request};
 
 use crate::codec::frame::Frame;
 use crate::codec::{Fields, Item, Kind, Value};

@@ -1,6 +1,6 @@
 //! `[recovery]`: the parts that an operator leaves out, because a bug stops them at every start.
 
-use warren_core::broker::ids::{GroupId, METADATA_GROUP};
+use warren_broker::ids::{GroupId, METADATA_GROUP};
 
 use super::ConfigError;
 use super::section::{Section, TextForm};

@@ -26,8 +26,8 @@ use axum::Router;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use warren_config::{Config, EffectiveConfig};
-pub use warren_core::protocol::json;
 use warren_node::{Control, FileLimits, HttpListener};
+pub use warren_protocol::json;
 
 pub use health::start_unavailable;
 pub use http::HttpServer;

@@ -1,6 +1,6 @@
 //! Packets and their properties, read in place (sections 1.5 and 2).
 
-use warren_core::protocol::wire::{Reader, put_u16};
+use warren_protocol::wire::{Reader, put_u16};
 
 use crate::error::{Error, Reason, malformed};
 

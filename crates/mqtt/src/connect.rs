@@ -1,8 +1,8 @@
 //! The packets `CONNECT` and `CONNACK` (sections 3.1 and 3.2).
 
 use amq_protocol::types::AMQPValue;
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{ClientSettings, Login, MqttSession, Will, Wires};
+use warren_protocol::table;
+use warren_protocol::translation::{ClientSettings, Login, MqttSession, Will, Wires};
 
 use crate::Settings;
 use crate::codec::{self, Fields, LENGTH_MAX, id, kind, put_property};

@@ -1,10 +1,8 @@
 //! A connection from its first byte to its end.
 
 use amq_protocol::protocol::{AMQPClass, channel, confirm, connection};
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::translation::{
-    BrokerOutput, Login, MqttSession, Request, Response, Translator, Wires,
-};
+use warren_protocol::connection::CloseReason;
+use warren_protocol::translation::{BrokerOutput, Login, MqttSession, Request, Response, Translator, Wires};
 
 use crate::codec::{self, kind};
 use crate::connect::Client;

@@ -1,10 +1,10 @@
 //! Reason codes (section 2.4). Every error ends the connection.
 
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::translation::{Request, Wires};
-use warren_core::protocol::wire::truncate;
+use warren_protocol::connection::CloseReason;
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::{Request, Wires};
+use warren_protocol::wire::truncate;
 
 /// Texts may quote the client.
 const TEXT_BYTES_MAX: usize = 512;

@@ -1,4 +1,4 @@
-//! MQTT 3.1, 3.1.1 and 5.0 as a [translator](warren_core::protocol::translation) to AMQP 0-9-1. Names and conversions are those of
+//! MQTT 3.1, 3.1.1 and 5.0 as a [translator](warren_protocol::translation) to AMQP 0-9-1. Names and conversions are those of
 //! RabbitMQ 4.2; `docs/reference/mqtt.md` has the details. Section numbers refer to the OASIS standard for 5.0.
 //!
 //! | MQTT | AMQP 0-9-1 |
@@ -29,7 +29,7 @@ mod subscriptions;
 mod tests;
 
 pub use connection::Connection;
-use warren_core::protocol::connection::Limits;
+use warren_protocol::connection::Limits;
 
 /// The only channel. Each error of the broker closes it, and with it the connection.
 const CHANNEL: u16 = 1;

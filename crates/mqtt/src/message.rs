@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::protocol::properties::{self, encode_header};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{OriginalKind, header_text, put_text_header};
-use warren_core::protocol::wire::{Reader, put_short_str, put_u64};
+use warren_protocol::properties::{self, encode_header};
+use warren_protocol::table;
+use warren_protocol::translation::{OriginalKind, header_text, put_text_header};
+use warren_protocol::wire::{Reader, put_short_str, put_u64};
 
 use crate::codec::{Properties, as_text, id, put_property};
 use crate::error::{Error, Reason};

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use warren_core::protocol::translation::Wires;
-use warren_core::protocol::wire::put_u16;
+use warren_protocol::translation::Wires;
+use warren_protocol::wire::put_u16;
 
 use crate::CHANNEL;
 use crate::codec::{kind, put_binary, put_length};

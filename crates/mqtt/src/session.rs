@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
-use warren_core::protocol::properties::{Properties, body_size};
-use warren_core::protocol::translation::{
+use warren_protocol::properties::{Properties, body_size};
+use warren_protocol::translation::{
     BrokerOutput, Delivery, RETAINED_TAG, Request, Response, SessionBinding, Wires,
 };
 

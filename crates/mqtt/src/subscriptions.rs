@@ -8,8 +8,8 @@ use std::ops::Bound;
 
 use amq_protocol::protocol::{basic, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{Request, RetainedQuery, SessionBinding, Wires, short};
+use warren_protocol::table;
+use warren_protocol::translation::{Request, RetainedQuery, SessionBinding, Wires, short};
 
 use crate::codec::{self, Fields, kind};
 use crate::connect::Client;

@@ -1,11 +1,11 @@
 //! Plays both the client and the broker. `amqp-tests/connections/mqtt.rs` has the tests that need a real one.
 
 use amq_protocol::protocol::{AMQPClass, basic, connection, queue};
-use warren_core::protocol::connection::Limits;
-use warren_core::protocol::inbound::{Inbound, Input};
-use warren_core::protocol::negotiation::PROTOCOL_HEADER;
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::translation::{BrokerOutput, Delivery, RETAINED_TAG, Response, Translator, Wires};
+use warren_protocol::connection::Limits;
+use warren_protocol::inbound::{Inbound, Input};
+use warren_protocol::negotiation::PROTOCOL_HEADER;
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::translation::{BrokerOutput, Delivery, RETAINED_TAG, Response, Translator, Wires};
 
 use crate::message::{binding_key, routing_key, topic};
 use crate::{Connection, Settings};

@@ -21,12 +21,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use warren_broker::ids::NodeId;
 
 use super::record::StateRecord;
 use super::replaced::Replaced;
 use super::term_leaders::TermLeaders;
 use super::wire::Note;
-use warren_core::broker::ids::NodeId;
 
 /// Damage of a member, from the least to the worst. It is persisted, and a snapshot ends it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

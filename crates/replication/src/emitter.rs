@@ -1,11 +1,11 @@
 //! Hands committed entries to the host, in order and in limited amounts.
 
 use bytes::Bytes;
+use warren_storage::StorageError;
 
 use super::entries::Entries;
 use super::record::EntryKind;
 use super::work::{CommittedEntry, Work};
-use warren_storage::StorageError;
 
 #[derive(Debug)]
 pub(super) struct Emitter {

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::record::{ENTRY_HEADER_BYTES, EntryHeader, EntryKind, RAFT_ENTRY, RAFT_REWRITTEN_ENTRY};
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
+
+use super::record::{ENTRY_HEADER_BYTES, EntryHeader, EntryKind, RAFT_ENTRY, RAFT_REWRITTEN_ENTRY};
 
 /// The cache may exceed its limit by this factor for entries that have not been emitted yet.
 const PENDING_CACHE_FACTOR: usize = 4;

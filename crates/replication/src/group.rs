@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::{Config, RawNode, StateRole};
+use warren_broker::ids::NodeId;
+use warren_storage::StorageError;
+use warren_storage::log::ReadableLog;
 
 use super::damage::{Damage, Repair};
 use super::emitter::Emitter;
@@ -19,9 +22,6 @@ use super::removal::Removals;
 use super::snapshot::SnapshotTransfers;
 use super::step::Contacts;
 use super::term_leaders::TermLeaders;
-use warren_core::broker::ids::NodeId;
-use warren_storage::StorageError;
-use warren_storage::log::ReadableLog;
 
 /// A member of a group, or a node that may become one. It performs no I/O and has no clock.
 ///

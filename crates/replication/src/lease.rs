@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 
-use warren_core::broker::codec;
-use warren_core::broker::ids::NodeId;
+use warren_broker::codec;
+use warren_broker::ids::NodeId;
 
 /// Version of [`HeartbeatContext`].
 const VERSION: u8 = 1;
@@ -167,7 +167,7 @@ mod tests {
         let context = proptest::strategy::Just(HeartbeatContext { term: 1, sent_ms: 2000, promised_ms: 400 });
         warren_test_support::golden::check(
             "raft-heartbeat",
-            warren_core::broker::versions::supported(),
+            warren_broker::versions::supported(),
             context,
             |context| context.encode(),
             HeartbeatContext::decode,

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use warren_broker::ids::NodeId;
+use warren_storage::StorageError;
 
 use super::entries::Entries;
 use super::persistent_state::PersistentState;
 use super::record::{EntryHeader, RAFT_REWRITTEN_ENTRY, StateRecord};
 use super::work::Work;
-use warren_core::broker::ids::NodeId;
-use warren_storage::StorageError;
 
 /// All indexes are those of the node's log, unless noted otherwise.
 #[derive(Debug)]

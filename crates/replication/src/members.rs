@@ -10,10 +10,10 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 use raft::{ProgressState, StateRole};
 use serde::{Deserialize, Serialize};
+use warren_broker::ids::NodeId;
 
 use super::group::{Group, GroupError};
 use super::record::Membership;
-use warren_core::broker::ids::NodeId;
 
 /// A learner has caught up when it lacks fewer bytes than this.
 const CAUGHT_UP_LAG_BYTES_MAX: u64 = 1 << 20;

@@ -1,6 +1,6 @@
 //! Options of a group.
 
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use warren_broker::ids::{GroupId, METADATA_GROUP, NodeId};
 
 /// Options of a group. Members may have different times, for instance while they are reconfigured one by one.
 #[derive(Clone, Debug)]

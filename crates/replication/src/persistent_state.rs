@@ -1,6 +1,8 @@
 //! The persistent state of a group, and its recovery from the node's log.
 
 use raft::eraftpb::HardState;
+use warren_broker::ids::{GroupId, NodeId};
+use warren_storage::{Entry, StorageError};
 
 use super::damage::Damage;
 use super::entries::EntryPositions;
@@ -8,8 +10,6 @@ use super::record::{
     ENTRY_HEADER_BYTES, EntryHeader, Membership, RAFT_ENTRY, RAFT_REWRITTEN_ENTRY, RAFT_STATE, StateRecord,
     shard_of,
 };
-use warren_core::broker::ids::{GroupId, NodeId};
-use warren_storage::{Entry, StorageError};
 
 /// Index of the entry after which the log of a new group begins.
 pub(super) const BOOTSTRAP_INDEX: u64 = 1;

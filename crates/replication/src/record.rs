@@ -5,12 +5,12 @@
 use bytes::{BufMut, Bytes};
 use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
+use warren_broker::codec;
+use warren_broker::ids::{GroupId, NodeId};
+use warren_storage::Append;
 
 use super::damage::Damage;
 use super::term_leaders::TermLeaders;
-use warren_core::broker::codec;
-use warren_core::broker::ids::{GroupId, NodeId};
-use warren_storage::Append;
 
 /// An entry: index u64, term u64, kind u8, distance to the commit index u8, data. It replaces all entries with the same
 /// or a higher index.
@@ -227,7 +227,7 @@ mod tests {
         };
         warren_test_support::golden::check(
             "raft-state",
-            warren_core::broker::versions::supported(),
+            warren_broker::versions::supported(),
             proptest::strategy::Just(record),
             |record| record.append(0, 0).head,
             StateRecord::decode,

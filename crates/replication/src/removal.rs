@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 
 use raft::Raft;
 use raft::eraftpb::{Message, MessageType};
+use warren_broker::ids::NodeId;
 
 use super::raft_storage::RaftStorage;
 use super::wire;
 use super::work::Work;
-use warren_core::broker::ids::NodeId;
 
 #[derive(Debug)]
 pub(super) struct Removals {

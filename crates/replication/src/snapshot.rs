@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Snapshot, SnapshotMetadata};
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::damage::Damage;
 use super::entries::EntryPositions;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, ProgressState, StateRole};
+use warren_broker::ids::NodeId;
 
 use super::damage::Damage;
 use super::group::{Group, GroupError, LinkState};
@@ -12,7 +13,6 @@ use super::lease::HeartbeatContext;
 use super::probes::Probes;
 use super::term_leaders::{Position, TermLeaders};
 use super::wire::{self, Note, ReceivedMessage};
-use warren_core::broker::ids::NodeId;
 
 /// A member with unreadable messages campaigns only after this many election timeouts, so that an intact one wins if
 /// it can.

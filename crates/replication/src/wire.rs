@@ -8,12 +8,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use serde::{Deserialize, Serialize};
+use warren_broker::codec;
+use warren_storage::StorageError;
 
 use super::entries::Entries;
 use super::record::EntryKind;
 use super::term_leaders::TermLeaders;
-use warren_core::broker::codec;
-use warren_storage::StorageError;
 
 const VERSION: u8 = 1;
 const NEEDS_SNAPSHOT: u8 = 1;

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raft::{ProgressState, StateRole};
+use warren_broker::ids::NodeId;
+use warren_storage::{Append, StorageError};
 
 use super::damage::Damage;
 use super::group::{Group, Role};
 use super::lease::HeartbeatContext;
 use super::record::{EntryHeader, EntryKind, Membership, RAFT_ENTRY, StateRecord, shard_of};
 use super::wire::{self, Note};
-use warren_core::broker::ids::NodeId;
-use warren_storage::{Append, StorageError};
 
 /// Work for the host, to be carried out in this order. The host clears and reuses it.
 #[derive(Debug, Default)]

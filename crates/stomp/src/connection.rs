@@ -2,12 +2,12 @@
 
 use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{BrokerOutput, ClientSettings, Login, Response, Translator, Wires};
-use warren_core::protocol::wire::truncate;
+use warren_protocol::connection::CloseReason;
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::table;
+use warren_protocol::translation::{BrokerOutput, ClientSettings, Login, Response, Translator, Wires};
+use warren_protocol::wire::truncate;
 
 use crate::Settings;
 use crate::error::Error;

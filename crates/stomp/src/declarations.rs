@@ -5,7 +5,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use md5::{Digest, Md5};
-use warren_core::protocol::translation::short;
+use warren_protocol::translation::short;
 
 use crate::Settings;
 use crate::error::Error;

@@ -1,8 +1,8 @@
 //! `ERROR` frames. As in RabbitMQ, a frame that is well-formed but makes no sense does not end the connection.
 
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::translation::{Request, Wires};
-use warren_core::protocol::wire::truncate;
+use warren_protocol::error::AmqpError;
+use warren_protocol::translation::{Request, Wires};
+use warren_protocol::wire::truncate;
 
 use crate::frame::{self, VERSIONS};
 

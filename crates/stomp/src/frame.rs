@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::str::FromStr;
 
 use memchr::{memchr, memchr_iter, memmem};
-use warren_core::protocol::translation::parse_flag;
+use warren_protocol::translation::parse_flag;
 
 use crate::error::Error;
 

@@ -1,4 +1,4 @@
-//! STOMP 1.0 to 1.2 as a [translator](warren_core::protocol::translation) to AMQP 0-9-1. The behaviour is that of RabbitMQ 4.2;
+//! STOMP 1.0 to 1.2 as a [translator](warren_protocol::translation) to AMQP 0-9-1. The behaviour is that of RabbitMQ 4.2;
 //! `docs/reference/stomp.md` has the details.
 //!
 //! | STOMP | AMQP 0-9-1 |
@@ -34,7 +34,7 @@ mod transactions;
 use amq_protocol::types::AMQPValue;
 pub use connection::Connection;
 pub use frame::output_length;
-use warren_core::protocol::connection::Limits;
+use warren_protocol::connection::Limits;
 
 /// The only channel.
 const CHANNEL: u16 = 1;

@@ -1,8 +1,8 @@
 //! Converts the headers of `SEND` to properties, and properties to the headers of `MESSAGE`. Bodies pass unchanged.
 
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{Delivery, header_text, put_text_header};
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::table;
+use warren_protocol::translation::{Delivery, header_text, put_text_header};
 
 use crate::destination;
 use crate::error::Error;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use amq_protocol::protocol::{channel, connection};
-use warren_core::protocol::translation::{Request, Wires};
+use warren_protocol::translation::{Request, Wires};
 
 use crate::CHANNEL;
 use crate::error::Error;

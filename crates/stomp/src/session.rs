@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, queue};
-use warren_core::protocol::error::not_found;
-use warren_core::protocol::outbound::Outbound;
-use warren_core::protocol::properties::body_size;
-use warren_core::protocol::translation::{BrokerOutput, Delivery, Response, Wires, short};
+use warren_protocol::error::not_found;
+use warren_protocol::outbound::Outbound;
+use warren_protocol::properties::body_size;
+use warren_protocol::translation::{BrokerOutput, Delivery, Response, Wires, short};
 
 use crate::declarations::{consumer_arguments, declare, is_durable, subscription_queue};
 use crate::destination::{Destination, Kind, TEMP_QUEUE};

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::protocol::error::precondition_failed;
-use warren_core::protocol::translation::Wires;
+use warren_protocol::error::precondition_failed;
+use warren_protocol::translation::Wires;
 
 use crate::CHANNEL;
 use crate::destination::{Kind, TEMP_QUEUE};

@@ -2,13 +2,13 @@
 
 use amq_protocol::protocol::{AMQPClass, basic, connection, queue};
 use amq_protocol::types::AMQPValue;
-use warren_core::protocol::connection::Limits;
-use warren_core::protocol::error::not_found;
-use warren_core::protocol::inbound::{Inbound, Input};
-use warren_core::protocol::negotiation::PROTOCOL_HEADER;
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{BrokerOutput, Delivery, Response, Translator, Wires};
+use warren_protocol::connection::Limits;
+use warren_protocol::error::not_found;
+use warren_protocol::inbound::{Inbound, Input};
+use warren_protocol::negotiation::PROTOCOL_HEADER;
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::table;
+use warren_protocol::translation::{BrokerOutput, Delivery, Response, Translator, Wires};
 
 use crate::declarations::subscription_queue;
 use crate::destination::{self, Destination};

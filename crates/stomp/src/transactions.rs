@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::protocol::outbound::Outbound;
+use warren_protocol::outbound::Outbound;
 
 use crate::error::Error;
 use crate::frame::Frame;

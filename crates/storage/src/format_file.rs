@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use warren_broker::versions::{self, ClusterVersion};
 use warren_platform::fs::{self, Existing};
 
 use super::directory::sync_dir;
 use super::error::StorageError;
-use warren_core::broker::versions::{self, ClusterVersion};
 
 /// The file reads: `warren formats 1, cluster version 1 of release 0.1.0`. The first number is
 /// [`versions::REVISION`].

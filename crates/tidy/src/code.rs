@@ -11,8 +11,8 @@ use crate::files::{
 
 /// The layers in their order. Each may use only itself and those before it.
 const LAYERS: [&str; 7] = [
-    "crates/core/src/protocol",
-    "crates/core/src/broker",
+    "crates/protocol/src",
+    "crates/broker/src",
     "crates/storage",
     "crates/replication",
     "crates/config/src",
@@ -41,33 +41,33 @@ const IMPL_FILES_MAX: usize = 3;
 const SPREAD_TYPES: &[(&str, &str, usize)] = &[
     ("Client", "crates/node/src/clients/connection/mod.rs", 6),
     ("ColdStore", "crates/storage/src/cold/mod.rs", 5),
-    ("Connection", "crates/core/src/protocol/connection/mod.rs", 4),
+    ("Connection", "crates/protocol/src/connection/mod.rs", 4),
     ("Context", "crates/node/src/clients/connection/context.rs", 9),
     ("Control", "crates/node/src/admin/control/mod.rs", 7),
-    ("ExchangeEntry", "crates/core/src/broker/topology/exchanges.rs", 4),
+    ("ExchangeEntry", "crates/broker/src/topology/exchanges.rs", 4),
     ("Group", "crates/replication/src/group.rs", 7),
     ("GroupTask", "crates/node/src/cluster/groups/mod.rs", 6),
     ("Manager", "crates/node/src/cluster/manager/mod.rs", 7),
-    ("MessageStates", "crates/core/src/broker/queue/states/mod.rs", 8),
+    ("MessageStates", "crates/broker/src/queue/states/mod.rs", 8),
     ("Messages", "crates/node/src/admin/messages/handle/mod.rs", 4),
     ("MetadataGroup", "crates/node/src/metadata/group.rs", 4),
     ("Publisher", "crates/node/src/clients/connection/publisher/mod.rs", 9),
     ("QueueClient", "crates/node/src/cluster/queue_client/mod.rs", 4),
-    ("QueueEntry", "crates/core/src/broker/topology/queues.rs", 6),
-    ("Segment", "crates/core/src/broker/queue/store/segment.rs", 4),
+    ("QueueEntry", "crates/broker/src/topology/queues.rs", 6),
+    ("Segment", "crates/broker/src/queue/store/segment.rs", 4),
     ("Session", "crates/node/src/clients/connection/session.rs", 11),
     ("Shared", "crates/node/src/base/shared.rs", 8),
     ("Slot", "crates/node/src/queues/shard/core.rs", 7),
-    ("Store", "crates/core/src/broker/queue/store/mod.rs", 7),
-    ("Topology", "crates/core/src/broker/topology/mod.rs", 13),
-    ("Vhost", "crates/core/src/broker/topology/vhost.rs", 8),
+    ("Store", "crates/broker/src/queue/store/mod.rs", 7),
+    ("Topology", "crates/broker/src/topology/mod.rs", 13),
+    ("Vhost", "crates/broker/src/topology/vhost.rs", 8),
 ];
 
 /// Marks of unfinished work, which must not be committed.
 const UNFINISHED: [&str; 9] =
     ["todo!", "unimplemented!", "dbg!", "#[ignore", "TODO", "FIXME", "XXX", "HACK", "WIP"];
 
-const STORE: &str = "crates/core/src/broker/queue/store";
+const STORE: &str = "crates/broker/src/queue/store";
 
 /// Structs that the store takes or returns by value. Their fields give no access to its state.
 const STORE_VALUES: [&str; 13] = [
@@ -92,10 +92,8 @@ fn layers_use_only_themselves_and_those_before_them() {
     let uses_broker = |file: &PathBuf| layers_named(&read(file), depth(file)).contains(&"broker");
     let files = rust_files(LAYERS[0]).into_iter().filter(uses_broker);
     let mut problems: Vec<_> = files.map(|file| format!("{} uses broker", file.display())).collect();
-    let translators = TRANSLATORS
-        .into_iter()
-        .flat_map(rust_files)
-        .filter(|file| read(file).contains("warren_core::broker"));
+    let translators =
+        TRANSLATORS.into_iter().flat_map(rust_files).filter(|file| read(file).contains("warren_broker"));
     problems.extend(translators.map(|file| format!("{} uses broker", file.display())));
     let crates = LAYERS.map(|layer| layer.split('/').nth(1).unwrap());
     for (rank, own) in crates.iter().enumerate().skip(1) {
@@ -574,7 +572,7 @@ fn identifier(text: &str) -> &str {
     &text[..end]
 }
 
-/// Returns the number of `super` from the file's module to the crate; 1 for `crates/core/src/broker/mod.rs`.
+/// Returns the number of `super` from the file's module to the crate; 1 for `crates/broker/src/lib.rs`.
 fn depth(file: &Path) -> usize {
     let inside = file.iter().rev().take_while(|part| *part != "src").count();
     if file.ends_with("mod.rs") { inside - 1 } else { inside }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren_core::broker::shovel::Component;
+use warren_broker::shovel::Component;
 use warren_node::BackupSource;
 
 use super::Selection;

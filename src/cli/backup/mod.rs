@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
-use warren_core::broker::policy::Pattern;
+use warren_broker::policy::Pattern;
 use warren_node::{BackupSource, MessageSource, QueueName};
 
 pub(super) use restore::{Restore, restore};

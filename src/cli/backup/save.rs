@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use warren_core::broker::policy::Pattern;
+use warren_broker::policy::Pattern;
 use warren_node::backup_file::{Contents, FileWriter};
 use warren_node::{BackupId, PlannedSource, QueueName, SavedMessage};
 

@@ -1,8 +1,8 @@
 //! The federation of the old broker. Warren's links have its own name, so what belongs to the old ones stays behind.
 
 use serde_json::Value;
-use warren_core::broker::shovel::Component;
-use warren_core::broker::topology::CLUSTER_NAME;
+use warren_broker::shovel::Component;
+use warren_broker::topology::CLUSTER_NAME;
 
 use crate::cli::error::CliError;
 use crate::cli::http::ApiClient;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren_core::broker::shovel::hide_passwords;
+use warren_broker::shovel::hide_passwords;
 
 use super::federation::OwnLinks;
 use super::{Migration, QueueKey, key_of};

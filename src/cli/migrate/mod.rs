@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::Value;
+use warren_broker::shovel::Component;
 
 use self::federation::{OwnLinks, is_upstream};
 use super::access::{Access, Output};
@@ -31,7 +32,6 @@ use links::{Direction, Pace};
 use old_broker::OldBroker;
 use progress::Progress;
 use tally::Tally;
-use warren_core::broker::shovel::Component;
 
 /// RabbitMQ updates its statistics in this interval.
 const POLL_INTERVAL_S: u64 = 5;

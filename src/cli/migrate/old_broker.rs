@@ -4,8 +4,8 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 
-use warren_core::protocol::uri::{AmqpUri, with_vhost};
 use warren_platform::private::create_private_dirs;
+use warren_protocol::uri::{AmqpUri, with_vhost};
 
 use super::tally::Tally;
 use crate::cli::access::{Target, config_dir};

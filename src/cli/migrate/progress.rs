@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use warren_core::protocol::uri::AmqpUri;
+use warren_protocol::uri::AmqpUri;
 
 use super::federation::{OwnLinks, is_upstream};
 use super::links::{self, Direction};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use warren_core::broker::advised_command::quote;
+use warren_broker::advised_command::quote;
 
 /// Commands of RabbitMQ with the arguments of `warren` that do the same on a running node.
 const COMMANDS: [(&str, &str); 3] = [

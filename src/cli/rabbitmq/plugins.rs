@@ -11,8 +11,8 @@ use std::{fs, io};
 use clap::Parser;
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
-use warren_core::broker::policy::Pattern;
-use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
+use warren_broker::policy::Pattern;
+use warren_protocol::negotiation::COMPATIBLE_VERSION;
 
 use super::conf::read_text;
 use super::env_file::EnvFile;

@@ -1,6 +1,6 @@
 //! Reads encoded values without a copy (section 1.2). The upper four bits of a constructor say how long its value is.
 
-use warren_core::protocol::wire::Reader;
+use warren_protocol::wire::Reader;
 
 use super::Kind;
 use crate::error::{Condition, Error};

@@ -1,6 +1,6 @@
 //! Writes values, each in its shortest encoding (section 1.6).
 
-use warren_core::protocol::wire::{put_long_str, put_u32};
+use warren_protocol::wire::{put_long_str, put_u32};
 
 use super::{ARRAY, Kind, LIST, MAP, Value};
 use crate::error::Error;

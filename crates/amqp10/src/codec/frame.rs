@@ -1,6 +1,6 @@
 //! Frames: size, offset of the body, type and channel, and then a performative with its payload (section 2.3).
 
-use warren_core::protocol::wire::Reader;
+use warren_protocol::wire::Reader;
 
 use super::encode::to_u32;
 use super::{Fields, Item, Kind, Value};

@@ -1,9 +1,9 @@
 //! The client's `attach` and its answer (section 2.7.3), with sources and targets (section 3.5).
 
 use amq_protocol::protocol::basic;
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{self, Credit, LinkRole, Request};
-use warren_core::protocol::wire::{Reader, truncate};
+use warren_protocol::table;
+use warren_protocol::translation::{self, Credit, LinkRole, Request};
+use warren_protocol::wire::{Reader, truncate};
 
 use crate::address::{self, Target};
 use crate::codec::{Fields, Item, Kind, MAP, Value, put_compound};

@@ -4,7 +4,7 @@
 //! in flight when the client lowers it. A client that must know when they have ended asks for a drain or an echo. Both are
 //! answered only after the queue has stopped: an echo is a drain without credit, after which the credit is set again.
 
-use warren_core::protocol::translation::{BrokerOutput, Credit, Delivery, Request, Response};
+use warren_protocol::translation::{BrokerOutput, Credit, Delivery, Request, Response};
 
 use crate::codec::{Fields, Value};
 use crate::context::Context;

@@ -13,7 +13,7 @@ pub(crate) mod incoming;
 mod publisher;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, queue};
-use warren_core::protocol::translation::{BrokerOutput, Credit, Request, Response};
+use warren_protocol::translation::{BrokerOutput, Credit, Request, Response};
 
 use self::attach::{Attach, Node};
 use self::consumer::{Consumer, Supply};

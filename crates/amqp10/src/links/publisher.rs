@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use bytes::Bytes;
-use warren_core::protocol::translation::{BrokerOutput, Request, Response};
+use warren_protocol::translation::{BrokerOutput, Request, Response};
 
 use super::incoming::{Incoming, Received};
 use crate::address::Target;

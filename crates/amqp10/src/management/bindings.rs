@@ -2,8 +2,8 @@
 
 use amq_protocol::protocol::{exchange, queue};
 use sha2::{Digest, Sha256};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{BindingQuery, Request};
+use warren_protocol::table;
+use warren_protocol::translation::{BindingQuery, Request};
 
 use super::operations::{Body, Operation, bad, check_name, encode_arguments};
 use crate::address;

@@ -10,9 +10,9 @@ mod operations;
 
 use std::collections::VecDeque;
 
-use warren_core::protocol::error::Cause;
-use warren_core::protocol::translation::{BrokerOutput, Link, LinkRole, Request};
-use warren_core::protocol::wire::truncate;
+use warren_protocol::error::Cause;
+use warren_protocol::translation::{BrokerOutput, Link, LinkRole, Request};
+use warren_protocol::wire::truncate;
 
 use self::operations::{Operation, Progress};
 use crate::address;

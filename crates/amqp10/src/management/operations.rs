@@ -2,9 +2,9 @@
 
 use amq_protocol::protocol::{AMQPClass, connection, exchange, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::protocol::error::Cause;
-use warren_core::protocol::table;
-use warren_core::protocol::translation::{BindingQuery, BrokerOutput, QueueInfo, Request, Response};
+use warren_protocol::error::Cause;
+use warren_protocol::table;
+use warren_protocol::translation::{BindingQuery, BrokerOutput, QueueInfo, Request, Response};
 
 use super::{Reply, bindings};
 use crate::address;

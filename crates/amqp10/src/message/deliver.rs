@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::protocol::properties::{Properties, body_size};
-use warren_core::protocol::table::{self, Field};
-use warren_core::protocol::translation::Delivery;
-use warren_core::protocol::wire::Reader;
+use warren_protocol::properties::{Properties, body_size};
+use warren_protocol::table::{self, Field};
+use warren_protocol::translation::Delivery;
+use warren_protocol::wire::Reader;
 
 use super::publish::{header_of_annotation, headers_of_bare_message};
 use super::sections::is_encoded_body;

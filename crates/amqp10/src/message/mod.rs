@@ -13,7 +13,7 @@ mod publish;
 mod sections;
 pub(crate) mod values;
 
-use warren_core::protocol::wire::{Reader, put_long_str};
+use warren_protocol::wire::{Reader, put_long_str};
 
 pub(crate) use deliver::from_delivery;
 pub(crate) use publish::to_header;
@@ -47,7 +47,7 @@ struct Original<'a> {
 
 impl<'a> Original<'a> {
     /// Distinguishes the originals of this protocol from others.
-    const PROTOCOL: u8 = warren_core::protocol::translation::OriginalKind::Amqp10 as u8;
+    const PROTOCOL: u8 = warren_protocol::translation::OriginalKind::Amqp10 as u8;
 
     fn encode(self) -> Option<Vec<u8>> {
         (self != Self::default()).then(|| {

@@ -3,9 +3,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::table::Field;
-use warren_core::protocol::wire::put_short_str;
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::table::Field;
+use warren_protocol::wire::put_short_str;
 
 use super::sections::too_many_properties;
 use super::{

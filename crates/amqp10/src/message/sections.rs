@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use warren_core::protocol::wire::Reader;
+use warren_protocol::wire::Reader;
 
 use crate::codec::{Data, Fields, Kind, Value};
 use crate::error::{Condition, Error};

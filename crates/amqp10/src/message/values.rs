@@ -4,8 +4,8 @@
 
 use std::fmt::Write;
 
-use warren_core::protocol::table::{self, Field};
-use warren_core::protocol::wire::{put_long_str, put_short_str};
+use warren_protocol::table::{self, Field};
+use warren_protocol::wire::{put_long_str, put_short_str};
 
 use crate::codec::{Data, Item, LIST, MAP, Value, put_compound};
 

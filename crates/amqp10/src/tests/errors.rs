@@ -1,6 +1,6 @@
 //! Bad input ends as little as possible, and is reported.
 
-use warren_core::protocol::translation::{Request, Translator};
+use warren_protocol::translation::{Request, Translator};
 use warren_test_support::amqp10::Term::{Binary, Bool, List, Map, Null, Raw, Uint};
 use warren_test_support::amqp10::*;
 

@@ -1,8 +1,8 @@
 //! Outcomes, credit and windows.
 
 use amq_protocol::protocol::{AMQPClass, basic};
-use warren_core::protocol::inbound::Input;
-use warren_core::protocol::translation::{BrokerOutput, Credit, Request, Response, Translator};
+use warren_protocol::inbound::Input;
+use warren_protocol::translation::{BrokerOutput, Credit, Request, Response, Translator};
 use warren_test_support::amqp10::Term::{Bool, Null, Uint};
 use warren_test_support::amqp10::*;
 

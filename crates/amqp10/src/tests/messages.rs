@@ -1,9 +1,9 @@
 //! Conversions.
 
 use amq_protocol::types::AMQPValue;
-use warren_core::protocol::properties::{self, Properties};
-use warren_core::protocol::table;
-use warren_core::protocol::translation::Delivery;
+use warren_protocol::properties::{self, Properties};
+use warren_protocol::table;
+use warren_protocol::translation::Delivery;
 use warren_test_support::amqp10::Term::{Binary, Bool, List, Long, Map, Null, Raw, Uint, Ulong};
 use warren_test_support::amqp10::*;
 

@@ -5,11 +5,11 @@ mod links;
 mod messages;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
-use warren_core::protocol::connection::Limits;
-use warren_core::protocol::inbound::{Inbound, Input};
-use warren_core::protocol::negotiation::PROTOCOL_HEADER;
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::translation::{BrokerOutput, Delivery, Request, Response, Translator, Wires};
+use warren_protocol::connection::Limits;
+use warren_protocol::inbound::{Inbound, Input};
+use warren_protocol::negotiation::PROTOCOL_HEADER;
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::translation::{BrokerOutput, Delivery, Request, Response, Translator, Wires};
 use warren_test_support::amqp10::{self, Term};
 
 use crate::Connection;

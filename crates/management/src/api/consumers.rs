@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
-use warren_core::broker::arguments::{PARTITION_INDEX, integer};
+use warren_broker::arguments::{PARTITION_INDEX, integer};
 use warren_node::ConsumerInfo;
 
 use super::common::{Object, Table};

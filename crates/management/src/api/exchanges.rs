@@ -9,9 +9,9 @@ use axum::extract::Path;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use warren_core::broker::exit::MessageFlow;
-use warren_core::broker::queue::{Operation, OperationResult};
-use warren_core::broker::topology::{Command, ExchangeEntry};
+use warren_broker::exit::MessageFlow;
+use warren_broker::queue::{Operation, OperationResult};
+use warren_broker::topology::{Command, ExchangeEntry};
 use warren_node::statistics::{ExchangeStats, HistoryOf};
 use warren_node::{Control, MessageSource, QueueName};
 

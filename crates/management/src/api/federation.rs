@@ -4,8 +4,8 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::{delete, get};
 use serde_json::{Value, json};
-use warren_core::broker::shovel::ShovelId;
-use warren_core::broker::shovel::federation::{Link, LinkKind};
+use warren_broker::shovel::ShovelId;
+use warren_broker::shovel::federation::{Link, LinkKind};
 use warren_node::{ShovelState, ShovelStatus};
 
 use super::numbers::time_text;

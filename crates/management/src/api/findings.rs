@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::routing::get;
 use serde_json::{Value, json};
-use warren_core::broker::undeliverable::SourceKind;
+use warren_broker::undeliverable::SourceKind;
 use warren_node::{Finding, FindingKind, ObjectType, Place};
 
 use crate::http::{Api, ApiResult, Caller, ListQuery, ListScope};

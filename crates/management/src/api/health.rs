@@ -6,11 +6,11 @@ use axum::response::Response;
 use axum::routing::get;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::protocol::properties::Properties;
+use warren_broker::arguments::describe_object;
+use warren_broker::channel::unacked::Settlement;
 use warren_node::statistics::{NodeStats, StoppedPart};
 use warren_node::{Control, GroupOverview, Publication, QueueOverview, QueueSpec, expiring_certificates};
+use warren_protocol::properties::Properties;
 
 use super::nodes;
 use super::rights::Rights;

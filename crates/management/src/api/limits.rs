@@ -4,7 +4,7 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::{get, put};
 use serde_json::{Map, Value, json};
-use warren_core::broker::topology::{Command, User, UserLimits, VhostLimits};
+use warren_broker::topology::{Command, User, UserLimits, VhostLimits};
 use warren_node::Control;
 
 use super::common::erlang_term;

@@ -3,8 +3,8 @@
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use time::UtcDateTime;
-use warren_core::broker::counts::MessageCounts;
-use warren_core::broker::exit::{Exit, MessageFlow};
+use warren_broker::counts::MessageCounts;
+use warren_broker::exit::{Exit, MessageFlow};
 use warren_node::Control;
 use warren_node::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
 

@@ -8,10 +8,10 @@ use axum::response::Response;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
-use warren_core::broker::counts::MessageCounts;
-use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
+use warren_broker::counts::MessageCounts;
 use warren_node::Control;
 use warren_node::statistics::{Churn, HistoryOf, NodeStats, QueueTotals};
+use warren_protocol::negotiation::COMPATIBLE_VERSION;
 
 use super::common::Object;
 use super::connections;

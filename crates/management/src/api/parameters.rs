@@ -5,9 +5,9 @@ use axum::extract::Path;
 use axum::response::Response;
 use axum::routing::get;
 use serde_json::{Value, json};
-use warren_core::broker::policy::PolicyScope;
-use warren_core::broker::shovel;
-use warren_core::broker::topology::{CLUSTER_NAME, Command, VhostLimits};
+use warren_broker::policy::PolicyScope;
+use warren_broker::shovel;
+use warren_broker::topology::{CLUSTER_NAME, Command, VhostLimits};
 use warren_node::Control;
 
 use super::limits::parse_vhost_limits;

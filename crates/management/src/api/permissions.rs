@@ -5,9 +5,9 @@ use axum::extract::Path;
 use axum::routing::get;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use warren_core::broker::policy::Pattern;
-use warren_core::broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
-use warren_core::broker::topology::{Command, Topology};
+use warren_broker::policy::Pattern;
+use warren_broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
+use warren_broker::topology::{Command, Topology};
 use warren_node::Control;
 
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, reply};

@@ -8,8 +8,8 @@ use axum::routing::{MethodRouter, get};
 use axum::{Extension, Router};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use warren_core::broker::policy::{ObjectKind, Policy, PolicyPreview, PolicyScope, PolicySpec};
-use warren_core::broker::topology::Command;
+use warren_broker::policy::{ObjectKind, Policy, PolicyPreview, PolicyScope, PolicySpec};
+use warren_broker::topology::Command;
 use warren_node::{Control, ControlError};
 
 use super::common::{Object, Table, erlang_term};

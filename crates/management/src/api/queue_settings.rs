@@ -4,7 +4,7 @@ use axum::Router;
 use axum::response::Response;
 use axum::routing::get;
 use serde::Serialize;
-use warren_core::broker::arguments::{Objects, SETTINGS, Setting};
+use warren_broker::arguments::{Objects, SETTINGS, Setting};
 
 use crate::http::{Api, Caller, reply};
 

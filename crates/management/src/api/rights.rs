@@ -1,9 +1,9 @@
 //! Permission checks for exchanges and queues. The HTTP API uses the same permissions as AMQP.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::broker::arguments::CHECK_QUEUE;
-use warren_core::broker::rights::Right;
-use warren_core::broker::topology::{Destination, without_line_breaks};
+use warren_broker::arguments::CHECK_QUEUE;
+use warren_broker::rights::Right;
+use warren_broker::topology::{Destination, without_line_breaks};
 use warren_node::{Control, ObjectKind, Place};
 
 use crate::http::{ApiError, Caller};

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::{delete, get};
 use serde_json::{Value, json};
-use warren_core::broker::shovel::{Component, Shovel};
+use warren_broker::shovel::{Component, Shovel};
 use warren_node::{Control, ShovelState, ShovelStatus};
 
 use super::numbers::time_text;

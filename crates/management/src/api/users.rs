@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use warren_core::broker::topology::{Command, User};
+use warren_broker::topology::{Command, User};
 use warren_node::{Control, NewPassword, StoredHash, rabbitmq_hash};
 
 use super::common::read_tags;

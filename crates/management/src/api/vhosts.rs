@@ -7,8 +7,8 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use serde::Serialize;
-use warren_core::broker::rights::PermissionSpec;
-use warren_core::broker::topology::{Command, VhostSettings};
+use warren_broker::rights::PermissionSpec;
+use warren_broker::topology::{Command, VhostSettings};
 use warren_node::statistics::{HistoryOf, QueueTotals, VhostStats};
 use warren_node::{Control, ControlError};
 

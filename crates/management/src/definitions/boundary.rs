@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::policy::{Policy, PolicyScope};
-use warren_core::broker::shovel::{Component, Definition, ParameterSpec, VhostParameter, hide_passwords};
-use warren_core::broker::topology::{
+use warren_broker::policy::{Policy, PolicyScope};
+use warren_broker::shovel::{Component, Definition, ParameterSpec, VhostParameter, hide_passwords};
+use warren_broker::topology::{
     Command, EVENT_VHOST, LOG_EXCHANGE, Topology, VhostLimits, without_line_breaks,
 };
-use warren_core::protocol::uri::HIDDEN_PASSWORD;
+use warren_protocol::uri::HIDDEN_PASSWORD;
 
 use super::report::ImportOutcome;
 
@@ -168,7 +168,7 @@ fn vhost_of(command: &Command) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use warren_core::broker::ids::MailboxLayout;
+    use warren_broker::ids::MailboxLayout;
 
     use super::ImportOutcome::{Failed, Imported, Skipped};
     use super::*;

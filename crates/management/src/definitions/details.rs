@@ -1,10 +1,10 @@
 //! Describes the objects of a file that give access or change restrictions, so that a dry run can list them.
 
 use serde_json::Value;
-use warren_core::broker::policy::PolicyScope;
-use warren_core::broker::shovel::{Definition, ShovelEnd, ShovelSettings};
-use warren_core::broker::topology::Command;
-use warren_core::protocol::uri::AmqpUri;
+use warren_broker::policy::PolicyScope;
+use warren_broker::shovel::{Definition, ShovelEnd, ShovelSettings};
+use warren_broker::topology::Command;
+use warren_protocol::uri::AmqpUri;
 
 use crate::api::limits_object;
 use crate::json::table_to_json;

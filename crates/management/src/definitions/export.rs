@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use warren_core::broker::policy::{Policy, PolicyScope};
-use warren_core::broker::shovel::{Component, VhostParameter, hide_passwords};
-use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, Topology, User, VhostSettings};
-use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
+use warren_broker::policy::{Policy, PolicyScope};
+use warren_broker::shovel::{Component, VhostParameter, hide_passwords};
+use warren_broker::topology::{BindingEntry, Destination, QueueEntry, Topology, User, VhostSettings};
+use warren_protocol::negotiation::COMPATIBLE_VERSION;
 
 use super::hashes;
 use crate::api::{PermissionRow, TopicPermission, VhostPermission, limits_object, split_tags};

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
-use warren_core::broker::ids::MailboxLayout;
-use warren_core::broker::topology::{Command, Topology};
-use warren_core::protocol::error::Cause;
+use warren_broker::ids::MailboxLayout;
+use warren_broker::topology::{Command, Topology};
 use warren_node::{Control, ControlError};
 use warren_platform::task;
+use warren_protocol::error::Cause;
 
 use super::at_start::StartImport;
 use super::boundary::{Boundary, BoundaryCheck};

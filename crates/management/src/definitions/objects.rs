@@ -2,9 +2,9 @@
 
 use amq_protocol::types::AMQPValue;
 use serde_json::Value;
-use warren_core::broker::arguments::OFFSET_MAX;
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::topology::{Command, Destination};
+use warren_broker::arguments::OFFSET_MAX;
+use warren_broker::arguments::QueueType;
+use warren_broker::topology::{Command, Destination};
 use warren_node::NO_CONNECTION;
 
 use super::fields::Fields;

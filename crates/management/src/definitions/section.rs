@@ -1,7 +1,7 @@
 //! The sections of a definitions file, in the order of their dependencies.
 
 use serde_json::{Map, Value};
-use warren_core::broker::shovel::Component;
+use warren_broker::shovel::Component;
 
 use super::fields::Fields;
 use super::step::{Context, ImportStep};

@@ -1,9 +1,9 @@
 //! Imports policies, parameters and global parameters.
 
 use serde_json::Value;
-use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::shovel::{Component, ParameterSpec};
-use warren_core::broker::topology::{Command, VhostLimits};
+use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::shovel::{Component, ParameterSpec};
+use warren_broker::topology::{Command, VhostLimits};
 
 use super::fields::{Fields, limits};
 use super::step::{Context, ImportStep};

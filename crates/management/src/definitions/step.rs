@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use warren_core::broker::topology::Command;
+use warren_broker::topology::Command;
 
 use super::boundary::BoundaryCheck;
 use super::details;

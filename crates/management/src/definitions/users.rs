@@ -1,7 +1,7 @@
 //! Imports users and permissions.
 
-use warren_core::broker::rights::{PermissionSpec, TopicPermissionSpec};
-use warren_core::broker::topology::{Command, UserLimits};
+use warren_broker::rights::{PermissionSpec, TopicPermissionSpec};
+use warren_broker::topology::{Command, UserLimits};
 
 use super::fields::Fields;
 use super::hashes;

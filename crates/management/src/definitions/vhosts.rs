@@ -1,7 +1,7 @@
 //! Imports virtual hosts and their settings.
 
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::topology::{Command, VhostLimits};
+use warren_broker::arguments::QueueType;
+use warren_broker::topology::{Command, VhostLimits};
 
 use super::fields::Fields;
 use super::step::{Context, ImportStep};

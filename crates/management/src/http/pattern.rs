@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use warren_core::broker::policy::Pattern;
+use warren_broker::policy::Pattern;
 use warren_platform::task;
 
 use super::error::ApiError;

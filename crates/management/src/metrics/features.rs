@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::exit::MessageFlow;
-use warren_core::broker::queue::{FeatureStats, Operation, OperationResult, TenantInfo};
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::exit::MessageFlow;
+use warren_broker::queue::{FeatureStats, Operation, OperationResult, TenantInfo};
+use warren_broker::topology::{QueueEntry, Topology};
 use warren_node::{Control, MessageSource, QueueName, ShovelState, ShovelStatus};
 
 use super::text::{Kind, Text, to_f64};

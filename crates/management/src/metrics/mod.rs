@@ -23,8 +23,8 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use percent_encoding::percent_decode_str;
 use tokio::runtime::Handle;
+use warren_broker::topology::QueueEntry;
 use warren_config::Config;
-use warren_core::broker::topology::QueueEntry;
 use warren_node::statistics::QueueStats;
 use warren_node::{Control, HttpListener};
 

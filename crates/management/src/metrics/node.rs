@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
 use warren_node::statistics::{ClientStats, NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
 use warren_node::{Control, Finding, FindingKind, LoginProtocol, Severity};
+use warren_protocol::negotiation::COMPATIBLE_VERSION;
 
 use super::text::{Kind, Text, to_f64};
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::exit::MessageFlow;
-use warren_core::broker::queue::WaitReason;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::exit::MessageFlow;
+use warren_broker::queue::WaitReason;
+use warren_broker::topology::QueueEntry;
 use warren_node::statistics::{NodeStats, QueueStats, QueueTotals};
 use warren_node::{ConnectionInfo, Control};
 

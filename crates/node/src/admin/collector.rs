@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
+use warren_broker::ids::{METADATA_GROUP, QueueId};
+use warren_broker::queue::ConsumerId;
 use warren_config::Config;
-use warren_core::broker::ids::{METADATA_GROUP, QueueId};
-use warren_core::broker::queue::ConsumerId;
 
 use super::findings::Finding;
 use crate::admin::Admin;

@@ -24,7 +24,7 @@ pub(crate) mod upgrade;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Mutex;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::base::shared::Shared;
 use super::clients::Clients;

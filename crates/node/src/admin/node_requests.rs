@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::control::shovels::RestartLink;
 use super::control::statistics::CloseConnection;
@@ -70,9 +70,9 @@ pub(crate) fn handlers(admin: &Arc<Admin>) -> Handlers {
 
 #[cfg(test)]
 mod tests {
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::Topology;
     use warren_config::Config;
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::Topology;
 
     use super::*;
     use crate::base::clock::Clock;

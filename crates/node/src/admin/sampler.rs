@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use warren_broker::ids::QueueId;
+use warren_broker::topology::Topology;
 use warren_config::Config;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::topology::Topology;
 use warren_platform::task;
 
 use crate::admin::Admin;

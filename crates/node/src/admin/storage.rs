@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
-use warren_core::broker::ids::{Home, QueueId};
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::Usage;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::ObjectName;
+use warren_broker::ids::{Home, QueueId};
+use warren_broker::maps::Map;
+use warren_broker::queue::Usage;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::ObjectName;
 
 use super::Admin;
 use super::messages::at_least_once::waiting_count::WaitingCount;

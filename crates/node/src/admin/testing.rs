@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_core::broker::topology::{Command, UserLimits};
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::topology::{Command, UserLimits};
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::control::{Control, ControlError, NO_CONNECTION};
 use crate::admin::Admin;

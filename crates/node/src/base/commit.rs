@@ -1,14 +1,14 @@
 //! A `tx.commit` as a request to one node or group. `queues/commit.rs` says how these requests make it atomic.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::batch::Batch;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart};
-use warren_core::broker::topology::Topology;
-use warren_core::broker::undeliverable::ObjectName;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_broker::arguments::describe_object;
+use warren_broker::batch::Batch;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{CommitPart, CommitSettlement, ForwardedPart};
+use warren_broker::topology::Topology;
+use warren_broker::undeliverable::ObjectName;
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use crate::base::inputs::ShardInput;
 use crate::base::queue_mailboxes::stopped_error;

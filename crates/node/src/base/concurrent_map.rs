@@ -4,7 +4,7 @@ use std::hash::Hash;
 use std::ops::Deref;
 
 use dashmap::DashMap;
-use warren_core::broker::maps::HashState;
+use warren_broker::maps::HashState;
 
 /// A `DashMap` whose order depends only on the seed of [`HashState`] and on the machine's cores, so that a simulation
 /// can be repeated.

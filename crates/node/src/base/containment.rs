@@ -19,9 +19,9 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{LazyLock, Mutex};
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::arguments::describe_object;
+use warren_broker::ids::{GroupId, Home, QueueId};
+use warren_broker::topology::QueueEntry;
 
 use crate::base::statistics::StoppedPart;
 use crate::lock;

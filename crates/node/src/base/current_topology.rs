@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 
-use warren_core::broker::topology::Topology;
+use warren_broker::topology::Topology;
 use warren_platform::sync::{read, write};
 use warren_platform::task;
 

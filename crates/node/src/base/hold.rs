@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::QueueImage;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::QueueImage;
+use warren_broker::topology::QueueEntry;
 
 use super::requests::ReplyTo;
 use super::signal::Signal;

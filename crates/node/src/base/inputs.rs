@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::batch::Batch;
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::channel::unacked::SettledDeliveries;
-use warren_core::broker::ids::{ConnectionId, QueueId};
-use warren_core::broker::named::Failure;
-use warren_core::broker::queue::{ConsumerId, Delivery, DueMessages};
-use warren_core::broker::topology::{Outcome, QueueEntry};
-use warren_core::broker::{queue, topology};
-use warren_core::protocol::error::AmqpError;
+use warren_broker::batch::Batch;
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::channel::unacked::SettledDeliveries;
+use warren_broker::ids::{ConnectionId, QueueId};
+use warren_broker::named::Failure;
+use warren_broker::queue::{ConsumerId, Delivery, DueMessages};
+use warren_broker::topology::{Outcome, QueueEntry};
+use warren_broker::{queue, topology};
+use warren_protocol::error::AmqpError;
 
 use super::connections::service::OutOfService;
 use super::hold::HoldInput;
@@ -151,7 +151,7 @@ pub(crate) enum ShardInput {
     /// Replies with the next timer of a queue, when all due work is done and its messages have reached their queues.
     NextDue(DueReply),
     /// For the queues of other nodes and groups: keeps the sender until all messages of this
-    /// [publisher](warren_core::broker::batch::Batch::publisher) have their results.
+    /// [publisher](warren_broker::batch::Batch::publisher) have their results.
     AwaitPublishes(u32, Arc<oneshot::Sender<()>>),
     Hold(Box<HoldInput>),
     /// The node stops. Logs what the next start needs, then replies.
@@ -162,7 +162,7 @@ impl ShardInput {
     /// Returns the input for messages of a publisher.
     #[cfg(test)]
     pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
-        let source = warren_core::broker::source::Source::Publisher;
+        let source = warren_broker::source::Source::Publisher;
         Self::Request(queue, QueueRequest::publish(batch, source), reply_to)
     }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::current_topology::CurrentTopology;
 use super::shared::Shared;

@@ -14,10 +14,10 @@
 
 use std::time::Duration;
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::ids::Home;
-use warren_core::broker::topology::without_line_breaks;
-use warren_core::protocol::error::AmqpError;
+use warren_broker::arguments::describe_object;
+use warren_broker::ids::Home;
+use warren_broker::topology::without_line_breaks;
+use warren_protocol::error::AmqpError;
 
 use super::shared::Shared;
 use super::shutdown::shutdown_error;

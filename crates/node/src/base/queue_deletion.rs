@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_broker::arguments::describe_object;
+use warren_broker::topology::QueueEntry;
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
 use super::patience::OUTDATED;

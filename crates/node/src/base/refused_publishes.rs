@@ -7,14 +7,14 @@
 //! published = entered a queue + unroutable + refused
 //! ```
 //!
-//! where a message for several queues counts once for each. `crates/core/src/broker/exit.rs` continues these accounts
+//! where a message for several queues counts once for each. `crates/broker/src/exit.rs` continues these accounts
 //! inside a queue.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use warren_core::broker::ids::QueueId;
+use warren_broker::ids::QueueId;
 
 use super::statistics::{Failure, FailureReason, FailureRecorder};
 use crate::lock;

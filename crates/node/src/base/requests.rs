@@ -10,19 +10,19 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::{self, error::TryRecvError};
-use warren_core::broker::batch::{self, Batch};
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::exit::Exit;
-use warren_core::broker::ids::{GroupId, QueueId};
-use warren_core::broker::named::{self, Failure};
-use warren_core::broker::queue::{
+use warren_broker::batch::{self, Batch};
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::debug_unreachable;
+use warren_broker::exit::Exit;
+use warren_broker::ids::{GroupId, QueueId};
+use warren_broker::named::{self, Failure};
+use warren_broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, GetReply, Operation,
     OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
-use warren_core::broker::source::Source;
-use warren_core::debug_unreachable;
-use warren_core::protocol::translation::{Credit, RetainedQuery};
+use warren_broker::source::Source;
+use warren_protocol::translation::{Credit, RetainedQuery};
 
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::inputs::{ClientInput, ClientLink, UnplacedBatch};

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
+use warren_broker::ids::TargetQueue;
+use warren_broker::topology::{Command, RouteQuery, Topology};
 use warren_config::Config;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::{Command, RouteQuery, Topology};
-use warren_core::protocol::error::AmqpError;
+use warren_protocol::error::AmqpError;
 
 use super::concurrent_map::ConcurrentMap;
 use super::shared::Shared;
@@ -68,7 +68,7 @@ pub(crate) fn route_internal(
     if routed.is_ok() { targets } else { Vec::new() }
 }
 
-/// Describes [`RouteError::TooManySteps`](warren_core::broker::topology::RouteError::TooManySteps).
+/// Describes [`RouteError::TooManySteps`](warren_broker::topology::RouteError::TooManySteps).
 pub(crate) fn too_many_steps(config: &Config, vhost: &str, exchange: &str) -> String {
     let max = config.limits.routing_steps_max;
     format!(

@@ -9,10 +9,10 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use tokio::sync::oneshot;
+use warren_broker::ids::{MailboxLayout, NodeId, RunNumber, connection_id_base};
+use warren_broker::topology::{self, Topology};
 use warren_config::Config;
-use warren_core::broker::ids::{MailboxLayout, NodeId, RunNumber, connection_id_base};
-use warren_core::broker::topology::{self, Topology};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::error::{AmqpError, precondition_failed};
 use warren_storage::FormatFile;
 
 use super::clock::Clock;
@@ -240,7 +240,7 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::broker::ids::node_of;
+    use warren_broker::ids::node_of;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tokio::sync::SetOnce;
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::connections::Connections;
 use super::inputs::ClientInput;

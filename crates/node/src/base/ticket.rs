@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use warren_core::broker::batch::{self, Role};
-use warren_core::broker::exit::Exit;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::{ObjectName, Reason};
+use warren_broker::batch::{self, Role};
+use warren_broker::exit::Exit;
+use warren_broker::ids::QueueId;
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::{ObjectName, Reason};
 
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
@@ -75,7 +75,7 @@ pub(crate) struct Refusal {
 #[derive(Debug)]
 pub(crate) struct MissingCopy {
     pub(crate) vhost: Arc<str>,
-    /// See [`Undeliverable::source`](warren_core::broker::undeliverable::Undeliverable::source).
+    /// See [`Undeliverable::source`](warren_broker::undeliverable::Undeliverable::source).
     pub(crate) source: ObjectName,
     pub(crate) target: QueueId,
     pub(crate) target_name: ObjectName,

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::base::statistics::{Failure, FailureReason, FailureRecorder};
 
-/// `spoken` is a name from [`warren_core::protocol::negotiation::protocol_of`], and `expected` is what the port serves.
+/// `spoken` is a name from [`warren_protocol::negotiation::protocol_of`], and `expected` is what the port serves.
 pub(super) fn record_other_protocol(
     failures: &FailureRecorder,
     peer: SocketAddr,

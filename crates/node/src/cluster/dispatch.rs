@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use warren_broker::ids::{GroupId, METADATA_GROUP, NodeId};
 
 use super::handle::{Cluster, QueueServerInput};
 use super::inputs::{GroupInput, ManagerInput, QueueClientInput};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId, RunNumber};
+use warren_broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId, RunNumber};
 
 use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, QueueClientInput};
 use super::peer::PeerMessage;

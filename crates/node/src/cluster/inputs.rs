@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{GroupId, NodeId, QueueId};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::AmqpError;
+use warren_broker::ids::{GroupId, NodeId, QueueId};
+use warren_broker::topology::QueueEntry;
+use warren_protocol::error::AmqpError;
 use warren_replication::MembersChange;
 
 use super::metadata_command::{MetadataCommand, MetadataReply};

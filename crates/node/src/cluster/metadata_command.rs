@@ -1,9 +1,9 @@
 //! Entries of the metadata log: a command, its sender and its number.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::codec::{self, DecodeError};
-use warren_core::broker::ids::{NodeId, QueueId, RunNumber};
-use warren_core::broker::topology::Command;
+use warren_broker::codec::{self, DecodeError};
+use warren_broker::ids::{NodeId, QueueId, RunNumber};
+use warren_broker::topology::Command;
 
 use crate::base::cluster::placement::Placement;
 

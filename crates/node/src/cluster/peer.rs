@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{GroupId, NodeId};
+use warren_broker::ids::{GroupId, NodeId};
 pub(crate) use warren_replication::LinkState;
 use warren_replication::has_entries;
 

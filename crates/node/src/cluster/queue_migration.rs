@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedRwLockWriteGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use warren_core::broker::batch;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{Home, QueueId};
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{Command, QueueEntry};
+use warren_broker::batch;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{Home, QueueId};
+use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, QueueCounts, SeqRange};
+use warren_broker::source::Source;
+use warren_broker::topology::{Command, QueueEntry};
 use warren_platform::{sometimes, task};
 
 use crate::base::events::topology::INTERNAL_USER;

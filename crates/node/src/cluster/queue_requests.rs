@@ -7,9 +7,9 @@
 //! `cluster::wire` encodes the skipped fields without copying messages.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{GroupId, NodeId, QueueId};
-use warren_core::broker::named::Failure;
-use warren_core::broker::queue::{ConsumerId, Delivery};
+use warren_broker::ids::{GroupId, NodeId, QueueId};
+use warren_broker::named::Failure;
+use warren_broker::queue::{ConsumerId, Delivery};
 
 use crate::base::requests::{QueueRequest, QueueResponse};
 

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use warren_broker::ids::{GroupId, NodeId};
 use warren_config::Recovery;
-use warren_core::broker::ids::{GroupId, NodeId};
 use warren_replication::{
     Damage, Group, GroupOptions, MemberProgress, PersistentState, Role, Work, has_entries,
 };

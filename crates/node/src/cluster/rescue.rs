@@ -17,7 +17,7 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use warren_core::broker::ids::{GroupId, QueueId};
+use warren_broker::ids::{GroupId, QueueId};
 
 use super::handle::Cluster;
 use crate::base::hold::ShardImage;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 use warren_replication::SnapshotMeta;
 use warren_storage::SNAPSHOT_PIECE_BYTES;
 

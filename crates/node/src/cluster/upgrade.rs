@@ -4,9 +4,9 @@
 //! waits any more. A second raise has no effect.
 
 use serde::{Deserialize, Serialize};
+use warren_broker::topology::Command;
+use warren_broker::versions::{self, ClusterVersion};
 use warren_config::Config;
-use warren_core::broker::topology::Command;
-use warren_core::broker::versions::{self, ClusterVersion};
 use warren_storage::{StorageError, newest_version};
 
 use super::manager::cluster_status::{ClusterStatus, NodeStatus};

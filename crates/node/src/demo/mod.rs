@@ -19,12 +19,12 @@ use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
-use warren_core::protocol::properties::{self, Properties};
-use warren_core::protocol::server_frames::{FRAME_MAX, ReceivedMessage, ServerInput};
-use warren_core::protocol::table::from_field_table;
-use warren_core::protocol::uri::AmqpUri;
 use warren_platform::net::TcpStream;
 use warren_platform::{random, task};
+use warren_protocol::properties::{self, Properties};
+use warren_protocol::server_frames::{FRAME_MAX, ReceivedMessage, ServerInput};
+use warren_protocol::table::from_field_table;
+use warren_protocol::uri::AmqpUri;
 
 use super::shovels::client::{AmqpClient, CHANNEL, describe_unexpected};
 use crate::admin::control::Control;

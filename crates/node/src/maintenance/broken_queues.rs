@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use warren_core::broker::queue::Queue;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::queue::Queue;
+use warren_broker::topology::QueueEntry;
 use warren_storage::{ColdBatch, ColdStore, Entry, Log, StorageError};
 
 use crate::base::shared::METADATA_SHARD;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{Home, METADATA_GROUP, QueueId};
+use warren_broker::ids::{Home, METADATA_GROUP, QueueId};
 use warren_platform::{sometimes, task};
 use warren_replication::shard_of;
 use warren_storage::{LogHandle, LogPosition};

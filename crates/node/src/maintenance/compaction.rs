@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ChunkSize, compact_chunk, measure_chunk, part_count};
+use warren_broker::maps::Map;
+use warren_broker::queue::{ChunkSize, compact_chunk, measure_chunk, part_count};
 use warren_platform::{IS_SIMULATED, sometimes};
 use warren_storage::{ColdBatch, ColdStore, StorageError};
 
@@ -191,10 +191,10 @@ fn rewrite(store: &ColdStore, chunks: &[ChunkKey]) -> Result<KnownSizes, Storage
 
 #[cfg(test)]
 mod tests {
-    use warren_core::broker::batch::{Batch, Message};
-    use warren_core::broker::ids::QueueId;
-    use warren_core::broker::queue::{BASIC_GET_CONSUMER, Options, Queue, QueueCommand, Settlement};
-    use warren_core::broker::source::Source;
+    use warren_broker::batch::{Batch, Message};
+    use warren_broker::ids::QueueId;
+    use warren_broker::queue::{BASIC_GET_CONSUMER, Options, Queue, QueueCommand, Settlement};
+    use warren_broker::source::Source;
 
     use super::*;
     use crate::queues::cold::put_chunk;

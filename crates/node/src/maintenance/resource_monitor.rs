@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::ids::NODES_MAX;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::NODES_MAX;
 use warren_platform::task;
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use crate::base::inputs::ClientInput;
 use crate::base::resources::disk_budget::{Returns, margin_bytes};

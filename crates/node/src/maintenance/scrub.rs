@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::ids::{Home, QueueId};
-use warren_core::broker::queue::part_count;
+use warren_broker::ids::{Home, QueueId};
+use warren_broker::queue::part_count;
 use warren_platform::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use warren_platform::thread::{self, JoinHandle};
 use warren_storage::cold::ChunkState;

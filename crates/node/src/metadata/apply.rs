@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::ids::METADATA_GROUP;
-use warren_core::broker::topology::{Command, Outcome, QueueEntry, Topology};
+use warren_broker::ids::METADATA_GROUP;
+use warren_broker::topology::{Command, Outcome, QueueEntry, Topology};
 
 use super::draft::{self, refusal};
 use super::group::MetadataGroup;

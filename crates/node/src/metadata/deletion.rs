@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::topology::{Command, QueueEntry};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::QueueId;
+use warren_broker::topology::{Command, QueueEntry};
 use warren_platform::sometimes;
+use warren_protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::reply::CommandReplyTo;
 use crate::base::current_topology::CurrentTopology;

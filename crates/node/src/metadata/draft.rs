@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::topology::{Outcome, QueueEntry, Topology};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_broker::topology::{Outcome, QueueEntry, Topology};
 use warren_platform::task;
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use crate::base::containment::planted_panic;
 

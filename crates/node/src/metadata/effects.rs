@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::{Outcome, QueueEntry, Topology};
+use warren_broker::ids::{GroupId, Home, QueueId};
+use warren_broker::role::QueueRole;
+use warren_broker::topology::{Outcome, QueueEntry, Topology};
 use warren_platform::sometimes;
 
 use crate::base::inputs::{ClientInput, ShardInput};

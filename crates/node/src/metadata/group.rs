@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{METADATA_GROUP, NodeId, RunNumber};
-use warren_core::broker::topology::{Change, Outcome};
-use warren_core::protocol::error::AmqpError;
+use warren_broker::ids::{METADATA_GROUP, NodeId, RunNumber};
+use warren_broker::topology::{Change, Outcome};
+use warren_protocol::error::AmqpError;
 use warren_replication::{GroupOptions, PersistentState, Role};
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
@@ -437,7 +437,7 @@ impl MetadataGroup {
 
     /// Returns all rows, for comparison between nodes.
     #[cfg(test)]
-    pub(crate) fn rows(&self) -> Vec<warren_core::broker::topology::Row> {
+    pub(crate) fn rows(&self) -> Vec<warren_broker::topology::Row> {
         self.state.rows(&self.shared.topology())
     }
 }

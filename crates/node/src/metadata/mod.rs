@@ -48,9 +48,9 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::ids::{FIRST_NODE, QueueId};
-use warren_core::broker::topology::Command;
-use warren_core::protocol::error::AmqpError;
+use warren_broker::ids::{FIRST_NODE, QueueId};
+use warren_broker::topology::Command;
+use warren_protocol::error::AmqpError;
 use warren_storage::LogHandle;
 
 use self::deletion::DeleteCheck;

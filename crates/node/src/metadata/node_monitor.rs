@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use crate::base::cluster::members::ClusterMembers;
 use crate::cluster::handle::Cluster;

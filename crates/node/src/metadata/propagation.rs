@@ -18,10 +18,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::topology::Outcome;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::NodeId;
+use warren_broker::topology::Outcome;
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 use warren_replication::{Damage, Group};
 
 use super::proposals::{NO_MAJORITY, PROPOSAL_TIMEOUT_MS};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 use warren_replication::{Group, GroupError};
 
 use super::proposals::Proposals;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::topology::Command;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::arguments::describe_object;
+use warren_broker::topology::Command;
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::reply::CommandReplyTo;
 use crate::cluster::metadata_command::{MetadataCommand, MetadataEntry, NodeRun};

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
-use warren_core::broker::ids::QueueId;
+use warren_broker::ids::QueueId;
 
 use super::deletion::DeleteCheck;
 

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use crate::cluster::metadata_command::{MetadataCommand, MetadataEntry};
 

@@ -1,7 +1,7 @@
 //! Recipients of the results of commands.
 
 use tokio::sync::oneshot;
-use warren_core::protocol::error::AmqpError;
+use warren_protocol::error::AmqpError;
 
 use crate::base::inputs::AppliedCommand;
 use crate::cluster::metadata_command::MetadataReply;

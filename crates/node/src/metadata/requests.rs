@@ -1,9 +1,9 @@
 //! Handles requests of this node's clients and shards before they are proposed.
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::Home;
-use warren_core::broker::topology::Command;
-use warren_core::protocol::error::AmqpError;
+use warren_broker::ids::Home;
+use warren_broker::topology::Command;
+use warren_protocol::error::AmqpError;
 
 use super::deletion::{DeleteCheck, DeleteRequester};
 use super::draft;

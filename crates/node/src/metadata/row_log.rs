@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::topology::{Change, Row, RowKey};
+use warren_broker::topology::{Change, Row, RowKey};
 use warren_storage::{ColdBatch, PAYLOAD_BYTES_MAX, ReadableLog};
 
 use super::replicated_state::restoring_row;

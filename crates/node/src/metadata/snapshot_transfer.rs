@@ -5,9 +5,9 @@
 //! group's log does not match the metadata.
 
 use bytes::Bytes;
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::topology::{Change, Outcome, Row};
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::NodeId;
+use warren_broker::topology::{Change, Outcome, Row};
 use warren_replication::Damage;
 
 use super::group::MetadataGroup;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{ChunkWrite, DueRequest, join_parts, part_count};
 use warren_platform::sync::mpsc::{Receiver, Sender, channel};
 use warren_platform::thread::{self, JoinHandle};
 use warren_storage::{ColdBatch, ColdStore, LogHandle, SnapshotScope, StorageError};

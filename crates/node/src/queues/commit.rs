@@ -21,16 +21,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::batch::{self, Batch};
-use warren_core::broker::channel::transaction::QueuePublishes;
-use warren_core::broker::channel::unacked::SettledDeliveries;
-use warren_core::broker::ids::{Home, QueueId, TargetQueue};
-use warren_core::broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
-use warren_core::broker::source::Source;
-use warren_core::broker::undeliverable::ObjectName;
-use warren_core::debug_unreachable;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_broker::batch::{self, Batch};
+use warren_broker::channel::transaction::QueuePublishes;
+use warren_broker::channel::unacked::SettledDeliveries;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{Home, QueueId, TargetQueue};
+use warren_broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
+use warren_broker::source::Source;
+use warren_broker::undeliverable::ObjectName;
 use warren_platform::sometimes;
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::transfer::TaskTransfers;
 use crate::base::clock::Clock;

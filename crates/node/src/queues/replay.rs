@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use warren_core::broker::batch::Batch;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{self, Delivered, Queue};
+use warren_broker::batch::Batch;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{self, Delivered, Queue};
 use warren_storage::{Entry, StorageError};
 
 use crate::base::containment::planted_panic;

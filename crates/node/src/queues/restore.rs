@@ -1,7 +1,7 @@
 //! The state with which a queue begins: after its declaration, a restart, or an election.
 
-use warren_core::broker::queue::Queue;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::queue::Queue;
+use warren_broker::topology::QueueEntry;
 use warren_storage::{ColdStore, StorageError};
 
 use crate::base::cluster::ClusterState;

@@ -21,12 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use warren_core::broker::batch::{self, Message};
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::source::{Source, Storage};
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::broker::undeliverable::{ObjectName, Reason};
+use warren_broker::batch::{self, Message};
+use warren_broker::ids::TargetQueue;
+use warren_broker::role::QueueRole;
+use warren_broker::source::{Source, Storage};
+use warren_broker::topology::{QueueEntry, Topology};
+use warren_broker::undeliverable::{ObjectName, Reason};
 
 use super::transfer::TaskTransfers;
 use crate::base::current_topology::CurrentTopology;

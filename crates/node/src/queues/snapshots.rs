@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::QueueId;
+use warren_broker::ids::QueueId;
 use warren_platform::sync::mpsc::{Receiver, Sender, channel};
 use warren_platform::thread::JoinHandle;
 use warren_platform::{sometimes, thread};
@@ -239,7 +239,7 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use warren_core::broker::ids::QueueId;
+    use warren_broker::ids::QueueId;
     use warren_storage::SNAPSHOT_PIECE_BYTES;
 
     use super::*;

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Deref, DerefMut, RangeInclusive};
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::{Map, Set};
-use warren_core::broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_MIN};
+use warren_broker::ids::QueueId;
+use warren_broker::maps::{Map, Set};
+use warren_broker::queue::{ChunkWrite, MemoryPressure, Queue, SPILL_BYTES_MIN};
 
 use super::cold::ColdLink;
 use crate::base::containment::contain;

@@ -18,11 +18,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::record::LogRecord;
-use warren_core::broker::queue::{QueueCommand, Reserved, record};
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::queue::record::LogRecord;
+use warren_broker::queue::{QueueCommand, Reserved, record};
 use warren_platform::sometimes;
 use warren_storage::{Append, LogHandle, PAYLOAD_BYTES_MAX};
 

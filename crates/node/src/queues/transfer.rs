@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use warren_core::broker::batch::{self, Batch, Message};
-use warren_core::broker::ids::{QueueId, TargetQueue};
-use warren_core::broker::maps::Map;
-use warren_core::broker::source::Source;
+use warren_broker::batch::{self, Batch, Message};
+use warren_broker::ids::{QueueId, TargetQueue};
+use warren_broker::maps::Map;
+use warren_broker::source::Source;
 use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use crate::base::inputs::ShardInput;

@@ -13,14 +13,14 @@ use bytes::BytesMut;
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
-use warren_core::broker::arguments::text;
-use warren_core::broker::shovel::ShovelEnd;
-use warren_core::protocol::json::table_from_json;
-use warren_core::protocol::method::method_id;
-use warren_core::protocol::outbound::Outbound;
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::server_frames::{FRAME_MAX, ServerFrames, ServerInput};
-use warren_core::protocol::uri::AmqpUri;
+use warren_broker::arguments::text;
+use warren_broker::shovel::ShovelEnd;
+use warren_protocol::json::table_from_json;
+use warren_protocol::method::method_id;
+use warren_protocol::outbound::Outbound;
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::server_frames::{FRAME_MAX, ServerFrames, ServerInput};
+use warren_protocol::uri::AmqpUri;
 
 use crate::clients::connection::ByteStream;
 

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use amq_protocol::protocol::queue;
-use warren_core::broker::shovel::Shovel;
+use warren_broker::shovel::Shovel;
 
 use super::client::AmqpClient;
 use super::worker::{Worker, in_time};

@@ -10,12 +10,12 @@ use std::task::Poll;
 use amq_protocol::protocol::basic::AMQPMethod as Basic;
 use amq_protocol::protocol::{AMQPClass, channel, queue};
 use tokio::sync::watch;
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
-use warren_core::broker::topology::Topology;
-use warren_core::protocol::inbound::LARGE_BODY_BYTES;
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::server_frames::{ReceivedMessage, ServerInput};
+use warren_broker::arguments::QueueType;
+use warren_broker::shovel::{Demand, HeaderEditor, ShovelSettings, Window};
+use warren_broker::topology::Topology;
+use warren_protocol::inbound::LARGE_BODY_BYTES;
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::server_frames::{ReceivedMessage, ServerInput};
 
 use super::budget::MemoryShare;
 use super::client::{AmqpClient, CHANNEL, describe_unexpected};

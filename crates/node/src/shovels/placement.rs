@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use warren_core::broker::ids::{Home, NodeId};
-use warren_core::broker::shovel::{DeleteAfter, Shovel};
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::ids::{Home, NodeId};
+use warren_broker::shovel::{DeleteAfter, Shovel};
+use warren_broker::topology::{QueueEntry, Topology};
 
 use super::federation::LinkShovels;
 use crate::base::cluster::members::ClusterMembers;

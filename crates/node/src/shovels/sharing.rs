@@ -15,9 +15,9 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-use warren_core::protocol::server_frames::{RawFrame, close_ok_frame, closing_frame, is_channel_close};
-use warren_core::protocol::uri::AmqpUri;
 use warren_platform::task;
+use warren_protocol::server_frames::{RawFrame, close_ok_frame, closing_frame, is_channel_close};
+use warren_protocol::uri::AmqpUri;
 
 use super::client::{AmqpClient, CHANNEL, Handshake};
 use super::end::Side;

@@ -1,8 +1,8 @@
 //! State and counters of a shovel.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::shovel::ShovelId;
-use warren_core::broker::shovel::federation::LinkName;
+use warren_broker::shovel::ShovelId;
+use warren_broker::shovel::federation::LinkName;
 
 /// The state of a shovel, with RabbitMQ's names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

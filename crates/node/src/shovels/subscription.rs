@@ -3,10 +3,10 @@
 use amq_protocol::protocol::basic::AMQPMethod as Basic;
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use amq_protocol::types::{AMQPValue, ShortString};
-use warren_core::broker::readable::count;
-use warren_core::broker::shovel::{Caution, ShovelSettings};
-use warren_core::protocol::server_frames::ServerInput;
-use warren_core::protocol::{properties, table};
+use warren_broker::readable::count;
+use warren_broker::shovel::{Caution, ShovelSettings};
+use warren_protocol::server_frames::ServerInput;
+use warren_protocol::{properties, table};
 
 use super::client::describe_unexpected;
 use super::end::End;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SetOnce, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
-use warren_core::broker::shovel::{Shovel, ShovelId};
+use warren_broker::shovel::{Shovel, ShovelId};
 use warren_platform::task;
 
 use super::budget::Sockets;

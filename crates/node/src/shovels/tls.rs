@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, crypto,
 };
 use warren_config::Secret;
-use warren_core::protocol::uri::AmqpUri;
+use warren_protocol::uri::AmqpUri;
 
 use super::transport::OpenError;
 use crate::base::tls::files;

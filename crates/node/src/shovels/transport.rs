@@ -8,11 +8,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::io::DuplexStream;
 use tokio_rustls::TlsConnector;
+use warren_broker::topology::{Topology, User};
 use warren_config::Config;
-use warren_core::broker::topology::{Topology, User};
-use warren_core::protocol::uri::AmqpUri;
 use warren_platform::net::TcpStream;
 use warren_platform::task;
+use warren_protocol::uri::AmqpUri;
 
 use super::budget::{CountedSocket, SocketPermit};
 use super::tls;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, confirm, exchange, queue};
 use tokio::sync::{Notify, SetOnce, watch};
 use tokio::time::{sleep, timeout};
-use warren_core::broker::shovel::federation::{Link, LinkKind};
-use warren_core::broker::shovel::{Component, DeleteAfter, Shovel, ShovelEnd};
-use warren_core::broker::topology::Command;
-use warren_core::protocol::uri::AmqpUri;
+use warren_broker::shovel::federation::{Link, LinkKind};
+use warren_broker::shovel::{Component, DeleteAfter, Shovel, ShovelEnd};
+use warren_broker::topology::Command;
+use warren_protocol::uri::AmqpUri;
 
 use super::budget::Sockets;
 use super::client::AmqpClient;

@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
+use warren_broker::ids::MailboxLayout;
 use warren_config::Config;
-use warren_core::broker::ids::MailboxLayout;
 use warren_storage::{ColdOptions, ScratchCopy, StorageError, open_directory};
 
 use super::failure::StartError;

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use warren_broker::ids::{GroupId, Home, METADATA_GROUP, MailboxLayout, NODES_MAX};
+use warren_broker::topology::QueueEntry;
 use warren_config::Config;
-use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, MailboxLayout, NODES_MAX};
-use warren_core::broker::topology::QueueEntry;
 use warren_replication::{GroupOptions, PersistentState};
 use warren_storage::{ColdStore, StorageError};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, QueueId};
-use warren_core::broker::queue::Queue;
+use warren_broker::ids::{GroupId, METADATA_GROUP, QueueId};
+use warren_broker::queue::Queue;
 use warren_replication::PersistentState;
 use warren_storage::{ColdBatch, ColdStore, StorageError};
 

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
+use warren_broker::queue::{chunk_fits, part_count};
+use warren_broker::topology::Topology;
 use warren_config::Config;
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, MailboxLayout};
-use warren_core::broker::queue::{chunk_fits, part_count};
-use warren_core::broker::topology::Topology;
-use warren_core::debug_unreachable;
 use warren_platform::task;
 use warren_replication::shard_of;
 use warren_storage::log::{LostRecords, READABLE_SHARDS};

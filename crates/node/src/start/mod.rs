@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use warren_broker::ids::{METADATA_GROUP, MailboxLayout};
+use warren_broker::topology::{Command, Topology};
 use warren_config::{Config, Port};
-use warren_core::broker::ids::{METADATA_GROUP, MailboxLayout};
-use warren_core::broker::topology::{Command, Topology};
 use warren_platform::task;
 use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
 

@@ -1,7 +1,7 @@
 //! Determines the node's role in its cluster before the data directory is opened.
 
+use warren_broker::ids::MailboxLayout;
 use warren_config::Config;
-use warren_core::broker::ids::MailboxLayout;
 use warren_platform::net::TcpListener;
 
 use super::failure::StartError;

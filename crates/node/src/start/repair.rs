@@ -8,9 +8,9 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, QueueId};
-use warren_core::broker::queue::part_count;
-use warren_core::broker::topology::{Row, Topology};
+use warren_broker::ids::{GroupId, Home, METADATA_GROUP, QueueId};
+use warren_broker::queue::part_count;
+use warren_broker::topology::{Row, Topology};
 use warren_platform::fs::{self, Existing, File};
 use warren_replication::Damage;
 use warren_storage::cold::ColdLosses;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::ids::Home;
-use warren_core::broker::queue::Queue;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::Home;
+use warren_broker::queue::Queue;
+use warren_broker::topology::QueueEntry;
 use warren_platform::task;
 
 use super::Node;

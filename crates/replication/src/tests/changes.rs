@@ -1,9 +1,10 @@
 //! Tests of membership changes.
 
+use warren_broker::ids::NodeId;
+
 use super::cluster::{Cluster, Faults};
 use super::member::Bug;
 use crate::{Group, GroupError, MembersChange};
-use warren_core::broker::ids::NodeId;
 
 const QUIET: Faults = Faults { checkpoint: 0, ..Faults::NONE };
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 /// Contents of an entry: the term of the leader that appended it, and its data.
 pub(super) type EntryContent = (u64, Vec<u8>);

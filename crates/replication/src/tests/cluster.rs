@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use warren_broker::ids::NodeId;
 
 use super::checker::{Checker, TestRng};
 use super::member::{Bug, Member};
 use crate::{Damage, LinkState};
-use warren_core::broker::ids::NodeId;
 
 /// Faults in a run. Without a unit they are chances per thousand and step.
 #[derive(Clone, Copy, Debug)]

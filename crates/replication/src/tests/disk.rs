@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-
-use crate::{PersistentState, PersistentStateBuilder, shard_of};
-use warren_core::broker::ids::GroupId;
+use warren_broker::ids::GroupId;
 use warren_storage::log::{ReadableLog, StoredRecord};
 use warren_storage::{Append, Entry, StorageError};
+
+use crate::{PersistentState, PersistentStateBuilder, shard_of};
 
 /// The log of one group.
 #[derive(Debug, Default)]

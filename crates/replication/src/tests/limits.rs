@@ -5,6 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
+use warren_broker::ids::NodeId;
+use warren_storage::log::ReadableLog;
 
 use super::checker::TestRng;
 use super::cluster::{Cluster, Faults};
@@ -13,8 +15,6 @@ use super::member::{Bug, Member};
 use crate::lease::{HeartbeatContext, Lease, VotePromise};
 use crate::record::Membership;
 use crate::{Group, GroupError, GroupOptions, InvalidMessage, LinkState, PersistentState, Role, Work, wire};
-use warren_core::broker::ids::NodeId;
-use warren_storage::log::ReadableLog;
 
 /// Returns three members with the first one as leader.
 fn three_members() -> Cluster {

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::StateRole;
+use warren_broker::ids::NodeId;
+use warren_storage::log::ReadableLog;
 
 use super::checker::{Checker, EntryContent, TestRng};
 use super::disk::Disk;
 use crate::lease::VotePromise;
 use crate::{Damage, Group, GroupOptions, PersistentState, Role, SnapshotMeta, Work};
-use warren_core::broker::ids::NodeId;
-use warren_storage::log::ReadableLog;
 
 /// A deliberate bug in how a node runs its member. The checker must find it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

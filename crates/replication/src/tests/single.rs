@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use warren_broker::ids::NodeId;
+use warren_storage::log::ReadableLog;
+
 use super::disk::Disk;
 use crate::{Group, GroupError, GroupOptions, PersistentState, Role, Work};
-use warren_core::broker::ids::NodeId;
-use warren_storage::log::ReadableLog;
 
 /// Carries out and syncs all work until none is left. Returns the data of the committed entries.
 fn run_until_idle(group: &mut Group, disk: &Disk, now_ms: u64) -> Vec<String> {

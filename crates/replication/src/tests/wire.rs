@@ -29,7 +29,7 @@ fn the_format_is_unchanged() {
     ];
     warren_test_support::golden::check(
         "raft-message",
-        warren_core::broker::versions::supported(),
+        warren_broker::versions::supported(),
         proptest::sample::select(values),
         |(message, _, needs_snapshot, note, is_removal)| match is_removal {
             true => encode_removal_notice(message).to_vec(),

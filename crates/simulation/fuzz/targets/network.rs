@@ -3,15 +3,15 @@
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
-use warren_core::broker::arguments::{QueueSettings, StreamConsumer};
-use warren_core::protocol::connection::{Connection, Event, Limits};
-use warren_core::protocol::frame::{self, Head};
-use warren_core::protocol::inbound::{Inbound, Input};
-use warren_core::protocol::outbound::Outbound;
-use warren_core::protocol::server_frames::{RawFrame, ServerFrames};
-use warren_core::protocol::{method, negotiation};
+use warren_broker::arguments::{QueueSettings, StreamConsumer};
 use warren_node::websocket::FrameDecoder;
 use warren_node::{decode_peer_bytes, read_proxy_header};
+use warren_protocol::connection::{Connection, Event, Limits};
+use warren_protocol::frame::{self, Head};
+use warren_protocol::inbound::{Inbound, Input};
+use warren_protocol::outbound::Outbound;
+use warren_protocol::server_frames::{RawFrame, ServerFrames};
+use warren_protocol::{method, negotiation};
 
 pub(super) fn reads(input: &[u8]) -> std::slice::Chunks<'_, u8> {
     let (size, stream) = input.split_first().unwrap_or((&0, &[]));

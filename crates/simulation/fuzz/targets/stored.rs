@@ -4,12 +4,12 @@ use std::path::Path;
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
-use warren_core::broker::batch::{self, Batch, Message};
-use warren_core::broker::ids::MailboxLayout;
-use warren_core::broker::queue::{Effect, Options, Queue, QueueCommand, join_parts, records_in_chunk};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{Change, Topology};
-use warren_core::broker::undeliverable::Undeliverable;
+use warren_broker::batch::{self, Batch, Message};
+use warren_broker::ids::MailboxLayout;
+use warren_broker::queue::{Effect, Options, Queue, QueueCommand, join_parts, records_in_chunk};
+use warren_broker::source::Source;
+use warren_broker::topology::{Change, Topology};
+use warren_broker::undeliverable::Undeliverable;
 use warren_node::SavedMessage;
 use warren_platform::control::Conditions;
 use warren_platform::{control, fs};

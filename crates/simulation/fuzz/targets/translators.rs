@@ -4,14 +4,14 @@
 //! translator sends. It agrees to everything except names with `!`, and delivers each message to the last consumer.
 
 use amq_protocol::protocol::{AMQPClass, basic, exchange, queue};
-use warren_core::broker::arguments::queue_argument_from_text;
-use warren_core::protocol::connection::{Connection, Event, Limits};
-use warren_core::protocol::error::not_found;
-use warren_core::protocol::inbound::{Inbound, Input};
-use warren_core::protocol::negotiation::{PROTOCOL_HEADER, server_properties};
-use warren_core::protocol::outbound::Outbound;
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::translation::{OutputParser, QueueInfo, Request, Response, Translator, Wires};
+use warren_broker::arguments::queue_argument_from_text;
+use warren_protocol::connection::{Connection, Event, Limits};
+use warren_protocol::error::not_found;
+use warren_protocol::inbound::{Inbound, Input};
+use warren_protocol::negotiation::{PROTOCOL_HEADER, server_properties};
+use warren_protocol::outbound::Outbound;
+use warren_protocol::properties::Properties;
+use warren_protocol::translation::{OutputParser, QueueInfo, Request, Response, Translator, Wires};
 use warren_test_support::amqp10::{self, Term};
 
 use super::network::{answer, reads};

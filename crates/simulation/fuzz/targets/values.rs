@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use futures_util::FutureExt;
+use warren_broker::arguments::QueueSettings;
+use warren_broker::codec;
+use warren_broker::ids::MailboxLayout;
+use warren_broker::policy::{Pattern, Policy, PolicyScope, PolicySpec};
+use warren_broker::shovel::{Component, Definition, ParameterSpec, ShovelSettings, hide_passwords};
+use warren_broker::topology::{Change, Command, Row, Topology};
 use warren_config::Config;
-use warren_core::broker::arguments::QueueSettings;
-use warren_core::broker::codec;
-use warren_core::broker::ids::MailboxLayout;
-use warren_core::broker::policy::{Pattern, Policy, PolicyScope, PolicySpec};
-use warren_core::broker::shovel::{Component, Definition, ParameterSpec, ShovelSettings, hide_passwords};
-use warren_core::broker::topology::{Change, Command, Row, Topology};
-use warren_core::protocol::properties::{self, Edit, Properties};
-use warren_core::protocol::{json, table, uri};
 use warren_management::definitions::{dry_run, export_with_passwords};
+use warren_protocol::properties::{self, Edit, Properties};
+use warren_protocol::{json, table, uri};
 
 /// The content header of a message. The broker's own headers must not make it invalid.
 pub(super) fn properties(header: &[u8]) {

@@ -316,15 +316,15 @@ fn the_format_is_unchanged() {
     with_store(&mut |store| {
         put_queue(store, 7, &[3, 20], 1);
         content = dump(store, 7..8);
-        encoded = warren_core::broker::codec::encode(1, &pieces(store.snapshot(of(&[7])).unwrap()));
+        encoded = warren_broker::codec::encode(1, &pieces(store.snapshot(of(&[7])).unwrap()));
     });
     warren_test_support::golden::check(
         "snapshot",
-        warren_core::broker::versions::supported(),
+        warren_broker::versions::supported(),
         Just(content),
         |_| encoded.clone(),
         |bytes| {
-            let pieces: Vec<Vec<u8>> = warren_core::broker::codec::decode(1, bytes).ok()?;
+            let pieces: Vec<Vec<u8>> = warren_broker::codec::decode(1, bytes).ok()?;
             let mut restored = None;
             with_store(&mut |store| restored = restore(store, &pieces).then(|| dump(store, 7..8)));
             restored

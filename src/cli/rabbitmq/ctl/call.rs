@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use warren_core::broker::shovel::hide_passwords;
+use warren_broker::shovel::hide_passwords;
 
 use super::super::node_name;
 use super::arguments::{Arguments, CommandOptions, Formatter};

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, test_kill_process};
 use serde_json::{Map, Value, json};
-use warren_core::protocol::negotiation::COMPATIBLE_VERSION;
+use warren_protocol::negotiation::COMPATIBLE_VERSION;
 
 use super::super::plugins;
 use super::arguments::Formatter;

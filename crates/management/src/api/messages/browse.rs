@@ -6,8 +6,8 @@ use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::Reason;
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::Reason;
 use warren_node::{FoundMessage, MessageFilter, MessageSearch, MessageSource, QueueName};
 
 use super::payload::{Encoding, JsonMessages, as_whole_number, number, properties_to_json};

@@ -5,8 +5,8 @@ use axum::Router;
 use axum::routing::{MethodRouter, get, patch, post, put};
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use warren_core::broker::arguments::StreamStart;
-use warren_core::broker::queue::{ConsumerId, GroupInfo, OffsetInfo, Operation, OperationResult};
+use warren_broker::arguments::StreamStart;
+use warren_broker::queue::{ConsumerId, GroupInfo, OffsetInfo, Operation, OperationResult};
 
 use super::payload::number;
 use super::source::Source;

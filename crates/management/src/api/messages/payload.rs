@@ -4,8 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
+use warren_protocol::properties::Properties;
+use warren_protocol::table;
 
 use crate::http::{ApiError, Body};
 use crate::json::{table_from_json, table_to_json};

@@ -2,7 +2,7 @@
 
 use axum::extract::Path;
 use serde_json::{Value, json};
-use warren_core::broker::channel::unacked::Settlement;
+use warren_broker::channel::unacked::Settlement;
 use warren_node::{ControlError, FetchedMessage, GET_BYTES_MAX, Publication};
 
 use super::payload::{

@@ -3,12 +3,12 @@
 use axum::extract::Path;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
-use warren_core::broker::exchange::Steps;
-use warren_core::broker::rights::Right;
-use warren_core::broker::topology::{BindingEntry, Destination, RouteQuery, RouteStep};
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
+use warren_broker::exchange::Steps;
+use warren_broker::rights::Right;
+use warren_broker::topology::{BindingEntry, Destination, RouteQuery, RouteStep};
 use warren_node::{ObjectKind, TapSpec, TappedMessage};
+use warren_protocol::properties::Properties;
+use warren_protocol::table;
 
 use super::payload::{Encoding, properties_to_json};
 use crate::api::common::exchange_name;

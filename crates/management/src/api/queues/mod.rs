@@ -10,7 +10,7 @@ use axum::extract::{Path, State};
 use axum::routing::{delete, get, post, put};
 use serde::Serialize;
 use serde_json::{Value, json};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::topology::QueueEntry;
 use warren_node::QueueSpec;
 use warren_node::statistics::HistoryOf;
 

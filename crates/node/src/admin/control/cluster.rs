@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::GroupId;
+use warren_broker::ids::GroupId;
 
 use super::ControlError;
 use crate::admin::Admin;

@@ -25,11 +25,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
+use warren_broker::topology::{Command, Topology};
 use warren_config::Config;
-use warren_core::broker::topology::{Command, Topology};
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
 use warren_platform::task;
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::logging::Logging;
 use super::messages::handle::Messages;

@@ -1,7 +1,7 @@
 //! Permission checks for operators. The rules are those of AMQP clients.
 
-use warren_core::broker::rights::Right;
-use warren_core::broker::topology::without_line_breaks;
+use warren_broker::rights::Right;
+use warren_broker::topology::without_line_breaks;
 
 use super::{Control, ControlError};
 use crate::clients::auth::{self, ObjectKind, Place, Reader, VhostAccess};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use warren_core::broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
-use warren_core::broker::topology::{Command, MatchedObject, Topology};
-use warren_core::broker::trace;
+use warren_broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
+use warren_broker::topology::{Command, MatchedObject, Topology};
+use warren_broker::trace;
 use warren_platform::time::thread_cpu_time;
 
 use super::{Control, ControlError, QueueSpec};

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
-use warren_core::broker::ids::ConnectionId;
-use warren_core::broker::topology::{Command, QueueEntry};
+use warren_broker::ids::ConnectionId;
+use warren_broker::topology::{Command, QueueEntry};
 
 use super::{Control, ControlError};
 use crate::base::events::topology::publish_deletions;

@@ -3,10 +3,10 @@
 //! Nodes collect statistics and findings once for all users, and send them to each other complete. They are redacted where
 //! they leave the node's interface, so a new HTTP path or metric cannot show more than its user may read.
 
-use warren_core::broker::queue::WaitReason;
-use warren_core::broker::shovel::ShovelEnd;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::SourceKind;
+use warren_broker::queue::WaitReason;
+use warren_broker::shovel::ShovelEnd;
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::SourceKind;
 
 use super::Control;
 use crate::admin::findings::{Finding, FindingKind, ObjectType};

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use warren_core::broker::shovel::federation::Link;
-use warren_core::broker::shovel::{Component, Definition, ParameterSpec, Shovel, ShovelId};
-use warren_core::broker::topology::Command;
-use warren_core::protocol::uri::HIDDEN_PASSWORD;
+use warren_broker::shovel::federation::Link;
+use warren_broker::shovel::{Component, Definition, ParameterSpec, Shovel, ShovelId};
+use warren_broker::topology::Command;
+use warren_protocol::uri::HIDDEN_PASSWORD;
 
 use super::{Control, ControlError};
 use crate::admin::Admin;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use warren_core::broker::ids::{ConnectionId, Home, NodeId, node_of};
-use warren_core::broker::maps::Map;
-use warren_core::broker::policy::PolicyScope;
-use warren_core::broker::queue::{ConsumerId, WaitReason};
-use warren_core::broker::shovel::ShovelId;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::{ConnectionId, Home, NodeId, node_of};
+use warren_broker::maps::Map;
+use warren_broker::policy::PolicyScope;
+use warren_broker::queue::{ConsumerId, WaitReason};
+use warren_broker::shovel::ShovelId;
+use warren_broker::topology::QueueEntry;
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::{ClusterAdmin, Control};
 use crate::admin::collector::{

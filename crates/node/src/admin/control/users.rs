@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::rights::PermissionSpec;
-use warren_core::broker::topology::Command;
+use warren_broker::rights::PermissionSpec;
+use warren_broker::topology::Command;
 
 use super::{Control, ControlError};
 use crate::base::statistics::{FailingClient, Failure, FailureReason};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::exchange::Steps;
-use warren_core::broker::topology::Topology;
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::exchange::Steps;
+use warren_broker::topology::Topology;
 
 use super::report::{Advice, Report};
 use super::{FindingKind, ObjectType};

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::readable::{count, duration};
-use warren_core::broker::topology::Topology;
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::readable::{count, duration};
+use warren_broker::topology::Topology;
 
 use super::budget::Budgets;
 use super::report::{Advice, Report, client_subject};

@@ -1,8 +1,8 @@
 //! Findings about shovels, federation links, transactional messages, producer sequences, message groups and streams.
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::readable::{count, duration};
-use warren_core::broker::shovel::federation::LinkKind;
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::readable::{count, duration};
+use warren_broker::shovel::federation::LinkKind;
 
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{Survey, SurveyedQueue};

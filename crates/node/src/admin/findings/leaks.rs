@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::readable::count;
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::readable::count;
 
 use super::FindingKind::{self, LeakedChannels, LeakedConnections, LeakedQueues, OpenTransaction};
 use super::ObjectType;
@@ -121,8 +121,8 @@ pub(super) fn examine(hoards: &Hoards, report: &mut Report) {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::Topology;
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::Topology;
 
     use super::*;
 

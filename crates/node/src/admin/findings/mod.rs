@@ -31,8 +31,8 @@ mod tests;
 mod waiting;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::advised_command::CommandStep;
-use warren_core::broker::topology::Topology;
+use warren_broker::advised_command::CommandStep;
+use warren_broker::topology::Topology;
 
 use budget::Budgets;
 pub(crate) use monitor::{Monitor, run};

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::maps::{Map, Set};
-use warren_core::broker::queue::ConsumerId;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::shovel::ShovelId;
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::ids::{NodeId, QueueId};
+use warren_broker::maps::{Map, Set};
+use warren_broker::queue::ConsumerId;
+use warren_broker::role::QueueRole;
+use warren_broker::shovel::ShovelId;
+use warren_broker::topology::{QueueEntry, Topology};
 use warren_platform::task;
 
 use super::budget::Budgets;

@@ -1,9 +1,9 @@
 //! Findings about nodes, their replicas and their certificates.
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::ids::Home;
-use warren_core::broker::readable::{bytes, count, duration};
-use warren_core::broker::topology::Topology;
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::ids::Home;
+use warren_broker::readable::{bytes, count, duration};
+use warren_broker::topology::Topology;
 
 use super::report::{Advice, Object, Report};
 use super::survey::Survey;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::arguments::Overflow;
-use warren_core::broker::queue::{LOOP_REQUEUES_MIN, MostRequeued, WaitReason};
-use warren_core::broker::readable::{count, duration};
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::arguments::Overflow;
+use warren_broker::queue::{LOOP_REQUEUES_MIN, MostRequeued, WaitReason};
+use warren_broker::readable::{count, duration};
+use warren_broker::topology::{QueueEntry, Topology};
 
 use super::FindingKind;
 use super::report::{Advice, Report, consumer_name, messages, queue};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::advised_command::{AdvisedCommand, CommandLine};
-use warren_core::broker::policy::Pattern;
-use warren_core::broker::readable;
-use warren_core::broker::spelling::nearest_setting;
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::advised_command::{AdvisedCommand, CommandLine};
+use warren_broker::policy::Pattern;
+use warren_broker::readable;
+use warren_broker::spelling::nearest_setting;
+use warren_broker::topology::{QueueEntry, Topology};
 
 use super::{Finding, FindingKind, FindingObject, ObjectType, Severity};
 use crate::base::statistics::ConsumerDetails;

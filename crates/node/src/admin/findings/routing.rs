@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::exchange::ExchangeKind;
-use warren_core::broker::ids::Home;
-use warren_core::broker::maps::Map;
-use warren_core::broker::readable::duration;
-use warren_core::broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
-use warren_core::broker::undeliverable::{Reason, SourceKind};
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::exchange::ExchangeKind;
+use warren_broker::ids::Home;
+use warren_broker::maps::Map;
+use warren_broker::readable::duration;
+use warren_broker::topology::{BindingEntry, Destination, QueueEntry, RouteQuery, Topology};
+use warren_broker::undeliverable::{Reason, SourceKind};
 
 use super::budget::{Budget, Budgets};
 use super::report::{Advice, Report, messages, queue};

@@ -1,9 +1,9 @@
 //! Findings about settings without effect, and about expensive habits of clients.
 
 use amq_protocol::types::FieldTable;
-use warren_core::broker::advised_command::{AdvisedCommand, CommandLine};
-use warren_core::broker::readable::{count, duration};
-use warren_core::broker::topology::{
+use warren_broker::advised_command::{AdvisedCommand, CommandLine};
+use warren_broker::readable::{count, duration};
+use warren_broker::topology::{
     IneffectiveSetting, Topology, ineffective_consumer_arguments, steps_to_examine,
 };
 

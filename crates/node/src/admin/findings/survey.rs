@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::exit::Exit;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::Reason;
+use warren_broker::exit::Exit;
+use warren_broker::maps::Map;
+use warren_broker::queue::{ConsumerId, FeatureStats, Obstacles};
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::Reason;
 
 use super::leaks::Hoards;
 use crate::admin::messages::undeliverable::UndeliverableGroup;

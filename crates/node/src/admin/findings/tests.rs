@@ -1,9 +1,9 @@
 //! The rules for incidents that are hard to stage. `amqp-tests/python/test_findings.py` stages the others.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::broker::ids::{MailboxLayout, QueueId};
-use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::topology::Command;
+use warren_broker::ids::{MailboxLayout, QueueId};
+use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::topology::Command;
 
 use super::*;
 use crate::base::statistics::StoppedPart;

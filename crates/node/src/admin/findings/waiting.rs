@@ -1,8 +1,8 @@
 //! Why a queue is waiting, as sentences for the web UI and the command line.
 
 use serde::Serialize;
-use warren_core::broker::queue::WaitReason;
-use warren_core::broker::readable::{count, duration};
+use warren_broker::queue::WaitReason;
+use warren_broker::readable::{count, duration};
 
 use super::report::{consumer_name, messages};
 use crate::admin::control::{QueueInfo, QueueState};

@@ -7,7 +7,7 @@ use tracing::field::{Field, Visit};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::Writer;
-use warren_core::broker::printable::is_harmful;
+use warren_broker::printable::is_harmful;
 
 /// Longer values are truncated.
 const VALUE_BYTES_MAX: usize = 2048;
@@ -85,7 +85,7 @@ impl Write for EscapedWriter<'_, '_> {
 mod tests {
     use std::borrow::Cow;
 
-    use warren_core::broker::printable::escape_json;
+    use warren_broker::printable::escape_json;
 
     use super::*;
 

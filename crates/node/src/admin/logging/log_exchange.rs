@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::report_timer::ReportTimer;
+use warren_broker::report_timer::ReportTimer;
 
 use crate::admin::logging::log_lines::{LogLines, without_republishing};
 use crate::base::shared::Shared;

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
+use warren_broker::topology::LOG_EXCHANGE;
 use warren_config::Config;
-use warren_core::broker::topology::LOG_EXCHANGE;
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
+use warren_protocol::properties::Properties;
+use warren_protocol::table;
 
 use crate::admin::logging::level_name;
 use crate::base::clock::Clock;
@@ -138,9 +138,9 @@ impl io::Write for LineWriter<'_> {
 #[cfg(test)]
 mod tests {
     use amq_protocol::types::FieldTable;
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::{Command, Destination, EVENT_VHOST, Topology};
     use warren_config::Config;
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::{Command, Destination, EVENT_VHOST, Topology};
 
     use super::*;
     use crate::base::clock::Clock;

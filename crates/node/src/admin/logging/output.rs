@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use tracing_subscriber::fmt::MakeWriter;
-use warren_core::broker::printable::escape_json;
+use warren_broker::printable::escape_json;
 
 use super::level_name;
 use super::recent::{RecentLine, RecentLines};

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use amq_protocol::types::AMQPValue;
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
-use warren_core::broker::arguments::MessageKey;
-use warren_core::broker::batch::{Message, Role};
-use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
+use warren_broker::arguments::MessageKey;
+use warren_broker::batch::{Message, Role};
+use warren_broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use warren_protocol::properties::Properties;
+use warren_protocol::table;
 
 use crate::clients::auth::Requester;
 
@@ -235,7 +235,7 @@ fn find(body: &[u8], text: &[u8]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use warren_core::protocol::properties::encode_header;
+    use warren_protocol::properties::encode_header;
 
     use super::*;
 

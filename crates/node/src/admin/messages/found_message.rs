@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use warren_core::broker::undeliverable::Undeliverable;
-use warren_core::protocol::properties::Properties;
+use warren_broker::undeliverable::Undeliverable;
+use warren_protocol::properties::Properties;
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -30,8 +30,8 @@ pub(crate) mod undeliverable;
 
 use std::sync::Arc;
 
-use warren_core::broker::batch::{self, Role};
-use warren_core::broker::queue::{BrowseRequest, MessageState};
+use warren_broker::batch::{self, Role};
+use warren_broker::queue::{BrowseRequest, MessageState};
 
 use crate::admin::control::ControlError;
 use crate::admin::messages::found_message::FoundMessage;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::queue::{Operation, OperationResult};
+use warren_broker::ids::NodeId;
+use warren_broker::queue::{Operation, OperationResult};
 
 use super::filter::MessageFilter;
 use super::queue_access::{QueueAccess, find_leader};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::arguments::StreamStart;
-use warren_core::broker::queue::{Operation, OperationResult};
+use warren_broker::arguments::StreamStart;
+use warren_broker::queue::{Operation, OperationResult};
 
 use super::filter::MessageFilter;
 use super::pages::{FIRST_PAGE, MessagePages};

@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::queue::{
+use warren_broker::queue::{
     BrowseRequest, BrowsedMessage, MessageState, Operation, OperationResult, RecordLocation, records_in_chunk,
 };
-use warren_core::broker::undeliverable::Undeliverable;
+use warren_broker::undeliverable::Undeliverable;
 
 use super::filter::MessageFilter;
 use super::queue_access::{AccessError, QueueAccess};

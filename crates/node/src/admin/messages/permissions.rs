@@ -1,9 +1,9 @@
 //! Permission checks for searches and jobs. They run on the node that gets a request, and again on the node that leads
 //! the queue before each page, so that a job ends when its user loses a permission.
 
-use warren_core::broker::queue::Operation;
-use warren_core::broker::rights::Right;
-use warren_core::broker::topology::Topology;
+use warren_broker::queue::Operation;
+use warren_broker::rights::Right;
+use warren_broker::topology::Topology;
 
 use super::handle::control_error;
 use super::requests::{JobAction, JobSpec, MessageSource, QueueName, TransferDestination};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{Home, NodeId};
-use warren_core::broker::queue::{
+use warren_broker::ids::{Home, NodeId};
+use warren_broker::queue::{
     BrowsePage, BrowseRequest, BrowsedMessage, Operation, OperationResult, QueueCounts,
 };
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::topology::QueueEntry;
 
 use crate::admin::Admin;
 use crate::admin::control::{ControlError, ask_manager};

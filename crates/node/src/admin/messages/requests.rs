@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::ids::QueueId;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::{QueueEntry, Topology};
 
 use super::filter::MessageFilter;
 use super::found_message::FoundMessage;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::batch;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::Undeliverable;
+use warren_broker::batch;
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::Undeliverable;
 
 use super::filter::MessageFilter;
 use super::undeliverable::is_queue_for_them;

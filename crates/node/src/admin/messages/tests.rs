@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use warren_config::Config;
-use warren_core::broker::batch::{Batch, Message};
-use warren_core::broker::ids::{MailboxLayout, QueueId};
-use warren_core::broker::queue::{
+use warren_broker::batch::{Batch, Message};
+use warren_broker::ids::{MailboxLayout, QueueId};
+use warren_broker::queue::{
     BrowseRequest, BrowsedMessage, MemoryPressure, Options, Queue, QueueCommand, RecordLocation,
 };
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::Topology;
-use warren_core::broker::{batch, topology};
+use warren_broker::source::Source;
+use warren_broker::topology::Topology;
+use warren_broker::{batch, topology};
+use warren_config::Config;
 
 use super::pages::{FIRST_PAGE, MessagePages};
 use super::queue_access::QueueAccess;

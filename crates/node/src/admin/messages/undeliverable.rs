@@ -9,10 +9,10 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::queue::BrowseRequest;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use warren_broker::queue::BrowseRequest;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::{QueueEntry, Topology};
+use warren_broker::undeliverable::{Reason, SourceKind, Undeliverable};
 
 use super::filter::MessageFilter;
 use super::pages::{FIRST_PAGE, MessagePages};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{FIRST_NODE, NODES_MAX, NodeId, RunNumber};
-use warren_core::protocol::error::{AmqpError, not_found, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::{FIRST_NODE, NODES_MAX, NodeId, RunNumber};
+use warren_protocol::error::{AmqpError, not_found, precondition_failed};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::placement::Placement;
 

@@ -14,9 +14,10 @@ use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use warren_core::broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
-use warren_core::broker::queue::Queue;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
+use warren_broker::queue::Queue;
+use warren_broker::topology::QueueEntry;
+use warren_config::Config;
 
 use super::connections::replies::RemoteReply;
 use super::inputs::ShardInput;
@@ -27,7 +28,6 @@ use crate::base::signal::Signal;
 use crate::lock;
 use members::ClusterMembers;
 use tokio::sync::{oneshot, watch};
-use warren_config::Config;
 
 /// The tasks of the groups on this node, as far as those that know nothing of Raft need them.
 pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {

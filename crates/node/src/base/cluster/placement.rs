@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use warren_broker::arguments::describe_object;
+use warren_broker::ids::NodeId;
+use warren_broker::topology::{Command, ReplicaRequest, Topology};
 use warren_config::ClusterConfig;
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::topology::{Command, ReplicaRequest, Topology};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::members::{ClusterMembers, MemberNode};
 

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{ConnectionId, NodeId};
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::{ConnectionId, NodeId};
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
 
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::inputs::{ClientInput, ClientLink};

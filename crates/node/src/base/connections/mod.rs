@@ -14,7 +14,7 @@ pub(crate) mod slots;
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::ConnectionId;
+use warren_broker::ids::ConnectionId;
 
 use super::concurrent_map::ConcurrentMap;
 use super::inputs::{ClientInput, ClientLink};

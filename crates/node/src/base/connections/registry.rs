@@ -2,11 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
-use warren_core::broker::ids::ConnectionId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::topology::{UserLimits, VhostLimits};
-use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::ConnectionId;
+use warren_broker::maps::Map;
+use warren_broker::topology::{UserLimits, VhostLimits};
+use warren_protocol::error::{AmqpError, Cause, precondition_failed};
+use warren_protocol::reply_code::ReplyCode;
 
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::lock;

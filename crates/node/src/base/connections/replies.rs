@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::queue::ConsumerId;
+use warren_broker::ids::NodeId;
+use warren_broker::queue::ConsumerId;
 
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::inputs::{ClientInput, ClientLink};

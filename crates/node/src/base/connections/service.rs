@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use crate::base::shared::Shared;
 

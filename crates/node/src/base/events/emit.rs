@@ -4,13 +4,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use amq_protocol::types::AMQPValue;
-use warren_core::broker::batch::{Batch, Message};
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{EVENT_EXCHANGE, EVENT_VHOST};
-use warren_core::broker::trace;
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::table;
+use warren_broker::batch::{Batch, Message};
+use warren_broker::ids::TargetQueue;
+use warren_broker::source::Source;
+use warren_broker::topology::{EVENT_EXCHANGE, EVENT_VHOST};
+use warren_broker::trace;
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::table;
 
 use super::Events;
 use crate::base::requests::ReplyTo;

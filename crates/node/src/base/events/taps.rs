@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::batch::Message;
-use warren_core::broker::exchange::TopicPattern;
-use warren_core::broker::rights::private_to;
-use warren_core::broker::topology::RouteQuery;
-use warren_core::protocol::properties::Properties;
+use warren_broker::batch::Message;
+use warren_broker::exchange::TopicPattern;
+use warren_broker::rights::private_to;
+use warren_broker::topology::RouteQuery;
+use warren_protocol::properties::Properties;
 
 use super::Events;
 use crate::base::routing::route_query;

@@ -1,11 +1,11 @@
 //! Names and fields of events for changes of the topology. The node that received the request emits them.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::shovel;
-use warren_core::broker::topology::{BindingEntry, Command, Outcome, QueueEntry, UserLimits, VhostLimits};
-use warren_core::protocol::json::value_from_json;
+use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::shovel;
+use warren_broker::topology::{BindingEntry, Command, Outcome, QueueEntry, UserLimits, VhostLimits};
 use warren_platform::task;
+use warren_protocol::json::value_from_json;
 
 use super::emit::{EventFields, number, text};
 use crate::base::events::Events;

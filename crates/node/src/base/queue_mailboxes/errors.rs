@@ -1,10 +1,10 @@
 //! Errors for queues that do not respond.
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::ids::{Home, QueueId};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::{AmqpError, not_found};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::arguments::describe_object;
+use warren_broker::ids::{Home, QueueId};
+use warren_broker::topology::QueueEntry;
+use warren_protocol::error::{AmqpError, not_found};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::QueueMailboxes;
 use crate::base::clock::Clock;

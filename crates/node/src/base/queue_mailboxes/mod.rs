@@ -9,13 +9,13 @@ mod errors;
 
 use std::sync::Arc;
 
+use warren_broker::batch::Batch;
+use warren_broker::ids::{GroupId, MailboxLayout, NodeId, TargetQueue};
+use warren_broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
+use warren_broker::source::Source;
+use warren_broker::topology::QueueEntry;
 use warren_config::Config;
-use warren_core::broker::batch::Batch;
-use warren_core::broker::ids::{GroupId, MailboxLayout, NodeId, TargetQueue};
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply, QueueCounts};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::AmqpError;
+use warren_protocol::error::AmqpError;
 
 pub(crate) use self::errors::stopped_error;
 use super::cluster::ClusterState;

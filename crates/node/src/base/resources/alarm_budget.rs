@@ -26,8 +26,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use warren_core::broker::topology::Command;
-use warren_core::protocol::error::AmqpError;
+use warren_broker::topology::Command;
+use warren_protocol::error::AmqpError;
 
 use super::resource_alarm::Resource;
 use super::{Resources, disk_budget};
@@ -126,9 +126,9 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::Topology;
     use warren_config::Config;
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::Topology;
 
     use super::*;
     use crate::base::clock::Clock;

@@ -20,8 +20,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use warren_core::broker::ids::{NodeId, TargetQueue};
-use warren_core::protocol::error::AmqpError;
+use warren_broker::ids::{NodeId, TargetQueue};
+use warren_protocol::error::AmqpError;
 use warren_storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sharing_queues};
 
 use super::Resources;

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Set;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Set;
 
 use crate::base::signal::Signal;
 use crate::lock;

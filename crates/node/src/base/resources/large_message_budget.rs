@@ -14,9 +14,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use warren_core::broker::ids::ConnectionId;
-use warren_core::broker::maps::Map;
-use warren_core::protocol::inbound::LARGE_BODY_BYTES;
+use warren_broker::ids::ConnectionId;
+use warren_broker::maps::Map;
+use warren_protocol::inbound::LARGE_BODY_BYTES;
 
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::lock;

@@ -25,8 +25,8 @@ pub(crate) mod storage_accounts;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use warren_broker::ids::MailboxLayout;
 use warren_config::Config;
-use warren_core::broker::ids::MailboxLayout;
 
 use crate::base::resources::full_queues::FullQueues;
 use crate::base::signal::Signal;

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::missing_majorities::{Majority, MissingMajorities, NO_MAJORITY};
 use crate::base::events::emit::text;

@@ -17,10 +17,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::Usage;
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::broker::undeliverable::{ObjectName, SourceKind};
+use warren_broker::maps::Map;
+use warren_broker::queue::Usage;
+use warren_broker::topology::{QueueEntry, Topology};
+use warren_broker::undeliverable::{ObjectName, SourceKind};
 
 use crate::lock;
 

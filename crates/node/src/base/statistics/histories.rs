@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::counts::{ExchangeCounts, MessageCounts};
-use warren_core::broker::exit::Exit;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::{Map, Set};
+use warren_broker::counts::{ExchangeCounts, MessageCounts};
+use warren_broker::exit::Exit;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::{Map, Set};
 
 use super::history::{History, HistorySlots, ObjectHistory, Series, Spans};
 use super::model::{NodeStats, QueueStats, TrafficRates};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::ConnectionId;
+use warren_broker::ids::ConnectionId;
 
 /// Resolutions: interval between samples in milliseconds, and number of samples.
 const RINGS: [(u64, usize); 4] = [(5_000, 13), (20_000, 31), (60_000, 61), (600_000, 49)];

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 
 use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
-use warren_core::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
-use warren_core::broker::exit::MessageFlow;
-use warren_core::broker::ids::{ConnectionId, NodeId};
-use warren_core::broker::queue::{ConsumerId, FeatureStats, Obstacles};
-use warren_core::protocol::translation::Link;
+use warren_broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
+use warren_broker::exit::MessageFlow;
+use warren_broker::ids::{ConnectionId, NodeId};
+use warren_broker::queue::{ConsumerId, FeatureStats, Obstacles};
+use warren_protocol::translation::Link;
 
 use super::ClientProtocol;
 use super::{QueueTotals, RecentKeys};
@@ -304,7 +304,7 @@ pub struct QueueHead {
     /// `timestamp` property of the next message in seconds.
     #[serde(rename = "head_timestamp_s", skip_serializing_if = "is_default")]
     pub timestamp_s: Option<u64>,
-    /// See [`Queue::delays_messages`](warren_core::broker::queue::Queue::delays_messages).
+    /// See [`Queue::delays_messages`](warren_broker::queue::Queue::delays_messages).
     #[serde(skip_serializing_if = "is_default")]
     pub is_delay_queue: bool,
     /// In a delay queue: when the next message is due, in Unix milliseconds.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-use warren_core::broker::ids::{Home, QueueId};
-use warren_core::broker::maps::{Map, Set};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::{Home, QueueId};
+use warren_broker::maps::{Map, Set};
+use warren_broker::topology::QueueEntry;
 
 use super::{QueueStats, QueueTotals, TotalsByType};
 use crate::base::current_topology::CurrentTopology;

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
-use warren_core::broker::exit::MessageFlow;
-use warren_core::broker::ids::ConnectionId;
-use warren_core::broker::queue::{ConsumerId, DeathReason};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::arguments::QueueType;
+use warren_broker::counts::{DeadLetterCounts, ExchangeCounts, MessageCounts};
+use warren_broker::exit::MessageFlow;
+use warren_broker::ids::ConnectionId;
+use warren_broker::queue::{ConsumerId, DeathReason};
+use warren_broker::topology::QueueEntry;
 use warren_storage::DamageCount;
 use warren_storage::log::LogMetrics;
 

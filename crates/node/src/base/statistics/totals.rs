@@ -1,8 +1,8 @@
 //! Sums of the statistics of queues.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::counts::MessageCounts;
-use warren_core::broker::exit::MessageFlow;
+use warren_broker::counts::MessageCounts;
+use warren_broker::exit::MessageFlow;
 
 use super::QueueStats;
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::exchange::ExchangeKind;
-use warren_core::broker::rights::{DEFAULT_EXCHANGE, Permission, Right, TopicPermission, VhostRights};
-use warren_core::broker::topology::Topology;
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::arguments::describe_object;
+use warren_broker::exchange::ExchangeKind;
+use warren_broker::rights::{DEFAULT_EXCHANGE, Permission, Right, TopicPermission, VhostRights};
+use warren_broker::topology::Topology;
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::identity::{Identity, Token};
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
-use warren_core::protocol::wire::truncate;
+use warren_protocol::wire::truncate;
 
 use crate::lock;
 

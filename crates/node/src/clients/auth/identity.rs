@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::rights::Scopes;
-use warren_core::broker::topology::{Topology, User};
+use warren_broker::rights::Scopes;
+use warren_broker::topology::{Topology, User};
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use warren_broker::topology::User;
 use warren_config::Config;
-use warren_core::broker::topology::User;
 
 use super::passwords::run_hashing;
 use super::{Identity, LoginError, LoginProtocol, Oauth};

@@ -8,13 +8,13 @@
 //! `management::access_table::each_path_admits_its_users_and_shows_messages_only_to_readers` tries all HTTP paths.
 
 use amq_protocol::types::FieldTable;
-use warren_core::broker::arguments::text;
-use warren_core::broker::ids::ConnectionId;
-use warren_core::broker::rights::{Right, private_to};
-use warren_core::broker::topology::{EVENT_VHOST, LOG_EXCHANGE, Topology};
-use warren_core::broker::trace;
-use warren_core::broker::undeliverable::SourceKind;
-use warren_core::protocol::error::AmqpError;
+use warren_broker::arguments::text;
+use warren_broker::ids::ConnectionId;
+use warren_broker::rights::{Right, private_to};
+use warren_broker::topology::{EVENT_VHOST, LOG_EXCHANGE, Topology};
+use warren_broker::trace;
+use warren_broker::undeliverable::SourceKind;
+use warren_protocol::error::AmqpError;
 
 use super::access::{ObjectKind, VhostAccess, access_refused, is_topic};
 use super::identity::Identity;
@@ -135,9 +135,9 @@ const EVERY_KEY_HINT: &str = "these messages may have any routing key, but topic
 mod tests {
     use std::sync::Arc;
 
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::rights::Scopes;
-    use warren_core::broker::topology::Command;
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::rights::Scopes;
+    use warren_broker::topology::Command;
 
     use super::super::identity::Token;
     use super::*;

@@ -21,15 +21,15 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::time::Duration;
 
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::named;
-use warren_core::protocol::connection::Connection;
-use warren_core::protocol::error::{AmqpError, MethodId};
-use warren_core::protocol::frame::{self, Head};
-use warren_core::protocol::inbound::{Input, LARGE_BODY_BYTES, Publish};
-use warren_core::protocol::method::BASIC_PUBLISH;
-use warren_core::protocol::wire::Reader;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::TargetQueue;
+use warren_broker::named;
+use warren_protocol::connection::Connection;
+use warren_protocol::error::{AmqpError, MethodId};
+use warren_protocol::frame::{self, Head};
+use warren_protocol::inbound::{Input, LARGE_BODY_BYTES, Publish};
+use warren_protocol::method::BASIC_PUBLISH;
+use warren_protocol::wire::Reader;
 
 use super::context::Context;
 use super::session::Session;

@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-use warren_core::protocol::inbound::LARGE_BODY_BYTES;
+use warren_protocol::inbound::LARGE_BODY_BYTES;
 
 use super::Client;
 use super::context::Context;

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::FieldTable;
 use bytes::Bytes;
-use warren_core::broker::arguments::{
+use warren_broker::arguments::{
     PARTITION_INDEX, Partition, QueueType, StreamConsumer, StreamStart, describe_object, integer, type_name,
 };
-use warren_core::broker::channel::consumers::ChannelConsumer;
-use warren_core::broker::channel::unacked::{DeliverySource, Settlement};
-use warren_core::broker::ids::{Home, TargetQueue};
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, GetReply};
-use warren_core::broker::topology::{QueueEntry, consumer_bytes};
-use warren_core::broker::{batch, delivery_count};
-use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::channel::consumers::ChannelConsumer;
+use warren_broker::channel::unacked::{DeliverySource, Settlement};
+use warren_broker::ids::{Home, TargetQueue};
+use warren_broker::queue::{ConsumerId, ConsumerSpec, GetReply};
+use warren_broker::topology::{QueueEntry, consumer_bytes};
+use warren_broker::{batch, delivery_count};
+use warren_protocol::error::{AmqpError, Cause, precondition_failed};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::queue_not_found;
 use super::declare::{generate_name, unimplemented};

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::arguments::Partition;
-use warren_core::broker::channel::transaction::QueuePublishes;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::debug_unreachable;
+use warren_broker::arguments::Partition;
+use warren_broker::channel::transaction::QueuePublishes;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{ConsumerId, ConsumerSpec};
+use warren_broker::topology::{QueueEntry, Topology};
 
 use super::session::Session;
 use crate::base::requests::{QueueRequest, QueueResponse};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::AMQPClass;
-use warren_core::broker::channel::channels::Channels;
-use warren_core::broker::channel::confirm::ConfirmReply;
-use warren_core::broker::channel::{Channel, ChannelId};
-use warren_core::broker::queue::SeqRange;
-use warren_core::broker::topology::{QueueEntry, without_line_breaks};
-use warren_core::protocol::error::{AmqpError, not_found};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::channel::channels::Channels;
+use warren_broker::channel::confirm::ConfirmReply;
+use warren_broker::channel::{Channel, ChannelId};
+use warren_broker::queue::SeqRange;
+use warren_broker::topology::{QueueEntry, without_line_breaks};
+use warren_protocol::error::{AmqpError, not_found};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::counters::SessionCounters;
 use super::output::Output;

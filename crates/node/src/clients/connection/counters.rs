@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::channel::Channel;
-use warren_core::broker::channel::consumers::ChannelConsumer;
-use warren_core::broker::counts::{ExchangeCounts, MessageCounts};
-use warren_core::broker::delay;
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec};
-use warren_core::broker::topology::{QueueEntry, consumer_bytes};
-use warren_core::protocol::connection::Connection;
-use warren_core::protocol::inbound::Publish;
+use warren_broker::channel::Channel;
+use warren_broker::channel::consumers::ChannelConsumer;
+use warren_broker::counts::{ExchangeCounts, MessageCounts};
+use warren_broker::delay;
+use warren_broker::queue::{ConsumerId, ConsumerSpec};
+use warren_broker::topology::{QueueEntry, consumer_bytes};
+use warren_protocol::connection::Connection;
+use warren_protocol::inbound::Publish;
 
 use super::context::Context;
 use super::events;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use amq_protocol::protocol::{AMQPClass, exchange, queue};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use warren_core::broker::queue::QueueCounts;
-use warren_core::broker::topology::{Command, Destination, without_line_breaks};
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::queue::QueueCounts;
+use warren_broker::topology::{Command, Destination, without_line_breaks};
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::{Context, queue_not_found};
 use super::direct_reply::is_reply_name;

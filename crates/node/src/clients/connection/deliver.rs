@@ -1,14 +1,14 @@
 //! The consumers of a connection and their deliveries.
 
-use warren_core::broker::arguments::OFFSET;
-use warren_core::broker::channel::consumers::ChannelConsumer;
-use warren_core::broker::channel::unacked::DeliverySource;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ConsumerId, Delivery};
-use warren_core::broker::{batch, delivery_count};
-use warren_core::debug_unreachable;
-use warren_core::protocol::properties;
+use warren_broker::arguments::OFFSET;
+use warren_broker::channel::consumers::ChannelConsumer;
+use warren_broker::channel::unacked::DeliverySource;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::TargetQueue;
+use warren_broker::maps::Map;
+use warren_broker::queue::{ConsumerId, Delivery};
+use warren_broker::{batch, delivery_count};
+use warren_protocol::properties;
 
 use super::context::Context;
 use super::timeouts::AckTimeouts;

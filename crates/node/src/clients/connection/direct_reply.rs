@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use bytes::Bytes;
-use warren_core::broker::batch;
-use warren_core::broker::channel::ReplyConsumer;
-use warren_core::broker::ids::node_of;
-use warren_core::broker::queue::ConsumerId;
-use warren_core::debug_unreachable;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_broker::batch;
+use warren_broker::channel::ReplyConsumer;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::node_of;
+use warren_broker::queue::ConsumerId;
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::context::{Context, queue_not_found};
 use super::declare::generate_name;

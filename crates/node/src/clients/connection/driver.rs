@@ -1,4 +1,4 @@
-//! Runs a [translator](warren_core::protocol::translation) between a client's socket and its connection task.
+//! Runs a [translator](warren_protocol::translation) between a client's socket and its connection task.
 //!
 //! To the task, the driver is a socket that speaks AMQP 0-9-1. It has no task of its own, and reads from one side only while
 //! the other has room: the client is read when the task has taken all earlier input, and the task can write while little
@@ -15,9 +15,9 @@ use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::negotiation::PROTOCOL_HEADER;
-use warren_core::protocol::translation::{BrokerOutput, OutputParser, Translator, Wires};
+use warren_protocol::connection::CloseReason;
+use warren_protocol::negotiation::PROTOCOL_HEADER;
+use warren_protocol::translation::{BrokerOutput, OutputParser, Translator, Wires};
 
 use super::block::CHECK_INTERVAL_MS;
 use super::socket::Socket;

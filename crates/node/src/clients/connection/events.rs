@@ -1,11 +1,11 @@
 //! Events for created and closed connections, channels and consumers.
 
 use amq_protocol::types::AMQPValue;
+use warren_config::Config;
 
 use crate::base::events::Events;
 use crate::base::events::emit::{EventFields, number, text};
 use crate::base::statistics::{ConnectionRecord, ConsumerRecord};
-use warren_config::Config;
 
 pub(super) fn emit_connection_created(config: &Config, events: &Events, record: &ConnectionRecord) {
     events.emit("connection.created", || {

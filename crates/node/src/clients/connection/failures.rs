@@ -1,10 +1,10 @@
 //! Adds the failures of a connection to the [record](crate::base::statistics::failures) of its node.
 
-use warren_core::broker::ids::QueueId;
-use warren_core::protocol::error::{AmqpError, Cause, ErrorObject, MethodId};
-use warren_core::protocol::inbound::InboundError;
-use warren_core::protocol::method::BASIC_PUBLISH;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::QueueId;
+use warren_protocol::error::{AmqpError, Cause, ErrorObject, MethodId};
+use warren_protocol::inbound::InboundError;
+use warren_protocol::method::BASIC_PUBLISH;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::Context;
 use super::session::Session;
@@ -140,7 +140,7 @@ fn method_name(method: MethodId) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::broker::rights::Right;
+    use warren_broker::rights::Right;
 
     use super::*;
     use crate::clients::auth::{ObjectKind, access_refused};

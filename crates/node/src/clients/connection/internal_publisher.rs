@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::batch::Message;
-use warren_core::broker::channel::Channel;
-use warren_core::broker::channel::confirm::ConfirmTracker;
-use warren_core::broker::named;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::arguments::describe_object;
+use warren_broker::batch::Message;
+use warren_broker::channel::Channel;
+use warren_broker::channel::confirm::ConfirmTracker;
+use warren_broker::named;
+use warren_protocol::error::AmqpError;
+use warren_protocol::inbound::Publish;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::Context;
 use super::publisher::Publisher;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, channel};
-use warren_core::broker::ids::Home;
-use warren_core::broker::topology::{UserLimits, VhostLimits};
-use warren_core::protocol::error::{AmqpError, Cause};
-use warren_core::protocol::inbound::Input;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::ids::Home;
+use warren_broker::topology::{UserLimits, VhostLimits};
+use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::inbound::Input;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::Context;
 use super::session::Session;

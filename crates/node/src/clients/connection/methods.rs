@@ -1,9 +1,9 @@
 //! Passes the inputs on an open channel to the parts that handle them.
 
 use amq_protocol::protocol::{AMQPClass, confirm, tx};
-use warren_core::broker::channel::ChannelId;
-use warren_core::protocol::error::{AmqpError, Cause, precondition_failed};
-use warren_core::protocol::inbound::Input;
+use warren_broker::channel::ChannelId;
+use warren_protocol::error::{AmqpError, Cause, precondition_failed};
+use warren_protocol::inbound::Input;
 
 use super::declare::unimplemented;
 use super::retry::Repeatable;

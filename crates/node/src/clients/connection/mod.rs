@@ -74,8 +74,8 @@ use std::task::{self, Poll, ready};
 use std::time::Duration;
 
 use tokio::task::coop;
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::inbound::{Inbound, ParseStep};
+use warren_protocol::connection::CloseReason;
+use warren_protocol::inbound::{Inbound, ParseStep};
 
 use crate::base::connections::slots::ConnectionSlot;
 use crate::base::timer::Timer;

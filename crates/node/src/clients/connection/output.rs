@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::RangeInclusive;
 
+use warren_broker::batch::{self, Message};
+use warren_broker::channel::confirm::Return;
+use warren_broker::debug_unreachable;
 use warren_config::Config;
-use warren_core::broker::batch::{self, Message};
-use warren_core::broker::channel::confirm::Return;
-use warren_core::debug_unreachable;
-use warren_core::protocol::connection::Deadline;
-use warren_core::protocol::outbound::Outbound;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_protocol::connection::Deadline;
+use warren_protocol::outbound::Outbound;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::counters::SessionCounters;
 use super::socket::Socket;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, tx};
 use tokio::task::JoinHandle;
-use warren_core::broker::channel::ChannelId;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::channel::ChannelId;
 use warren_platform::task;
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::Client;
 use super::block::CHECK_INTERVAL_MS;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::broker::arguments::CHECK_QUEUE;
-use warren_core::broker::ids::ConnectionId;
-use warren_core::broker::rights::Right;
-use warren_core::broker::topology::{Command, Destination, without_line_breaks};
-use warren_core::protocol::error::AmqpError;
+use warren_broker::arguments::CHECK_QUEUE;
+use warren_broker::ids::ConnectionId;
+use warren_broker::rights::Right;
+use warren_broker::topology::{Command, Destination, without_line_breaks};
+use warren_protocol::error::AmqpError;
 
 use crate::base::current_topology::CurrentTopology;
 use crate::clients::auth::{Identity, ObjectKind, Place, Reader, VhostAccess, access_refused};

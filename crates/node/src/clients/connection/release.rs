@@ -4,11 +4,11 @@
 //! client has closed, crashed or made a mistake. If the broker or an operator is the cause, they are withdrawn.
 
 use tokio::sync::oneshot;
-use warren_core::broker::channel::Channel;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{Home, TargetQueue};
-use warren_core::broker::queue::ConsumerId;
-use warren_core::broker::topology::Command;
+use warren_broker::channel::Channel;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{Home, TargetQueue};
+use warren_broker::queue::ConsumerId;
+use warren_broker::topology::Command;
 
 use super::context::Context;
 use super::session::Session;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, queue};
 use tokio::time::{Instant, timeout_at};
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::Input;
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::translation::Request;
+use warren_protocol::error::AmqpError;
+use warren_protocol::inbound::Input;
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::Request;
 
 use super::session::Session;
 use crate::base::patience::{OUTDATED, PATIENCE_MS, Patience};

@@ -3,14 +3,14 @@
 //! `basic.return` has no publish number, so clients pair it with a confirm by their order: lapin gives it to whichever
 //! publish is confirmed next. Suppose that publish 1 waits for its sync, and publish 2 is unroutable. If the return were
 //! sent at once, the client would report 1 as returned and 2 as delivered. So a return waits in the channel's
-//! [`ConfirmTracker`](warren_core::broker::channel::confirm::ConfirmTracker) for the turn of its confirm.
+//! [`ConfirmTracker`](warren_broker::channel::confirm::ConfirmTracker) for the turn of its confirm.
 
 use bytes::Bytes;
-use warren_core::broker::batch::{self, Message};
-use warren_core::broker::channel::confirm::Return;
-use warren_core::broker::ids::QueueId;
-use warren_core::debug_unreachable;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::batch::{self, Message};
+use warren_broker::channel::confirm::Return;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::Context;
 use crate::base::inputs::UnplacedBatch;

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::channel::Channel;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::protocol::connection::{CloseReason, Connection, Event, Limits};
-use warren_core::protocol::error::{AmqpError, MethodId, Scope};
-use warren_core::protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
-use warren_core::protocol::method::BASIC_PUBLISH;
-use warren_core::protocol::negotiation::server_properties;
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::channel::Channel;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::QueueId;
+use warren_protocol::connection::{CloseReason, Connection, Event, Limits};
+use warren_protocol::error::{AmqpError, MethodId, Scope};
+use warren_protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
+use warren_protocol::method::BASIC_PUBLISH;
+use warren_protocol::negotiation::server_properties;
+use warren_protocol::reply_code::ReplyCode;
 
 use super::block::BlockState;
 use super::budget::BudgetShare;

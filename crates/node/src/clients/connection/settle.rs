@@ -1,9 +1,9 @@
 //! `basic.ack`, `basic.nack`, `basic.reject`, `basic.recover`.
 
-use warren_core::broker::channel::Channel;
-use warren_core::broker::channel::unacked::{DeliverySource, Settlement};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::channel::Channel;
+use warren_broker::channel::unacked::{DeliverySource, Settlement};
+use warren_protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::context::Context;
 use crate::base::inputs::ShardInput;

@@ -9,8 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
-use warren_core::protocol::connection::CloseReason;
 use warren_platform::net::TcpStream;
+use warren_protocol::connection::CloseReason;
 
 use super::driver::Driver;
 

@@ -2,10 +2,10 @@
 //! (RabbitMQ: Consumers, Delivery Acknowledgement Timeout).
 
 use arc_swap::ArcSwap;
+use warren_broker::channel::unacked::{AckTimeout, DeliverySource};
+use warren_broker::topology::QueueEntry;
 use warren_config::Config;
-use warren_core::broker::channel::unacked::{AckTimeout, DeliverySource};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::context::Context;
 use crate::base::current_topology::CurrentTopology;

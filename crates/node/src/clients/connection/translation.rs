@@ -1,20 +1,20 @@
-//! The broker's side of [translated connections](warren_core::protocol::translation): their start and their typed requests.
+//! The broker's side of [translated connections](warren_protocol::translation): their start and their typed requests.
 
 use std::time::Duration;
 
+use warren_broker::arguments::queue_argument_from_text;
+use warren_broker::batch;
+use warren_broker::channel::consumers::ChannelConsumer;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::Home;
+use warren_broker::queue::{ConsumerId, Delivery, DeliveryEntry};
+use warren_broker::topology::{Destination, QueueEntry, RouteError};
 use warren_config::PortProtocol;
-use warren_core::broker::arguments::queue_argument_from_text;
-use warren_core::broker::batch;
-use warren_core::broker::channel::consumers::ChannelConsumer;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::Home;
-use warren_core::broker::queue::{ConsumerId, Delivery, DeliveryEntry};
-use warren_core::broker::topology::{Destination, QueueEntry, RouteError};
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::Inbound;
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::translation::{BindingQuery, Credit, QueueInfo, Request, Response, Translator};
-use warren_core::protocol::{negotiation, table};
+use warren_protocol::error::AmqpError;
+use warren_protocol::inbound::Inbound;
+use warren_protocol::properties::Properties;
+use warren_protocol::translation::{BindingQuery, Credit, QueueInfo, Request, Response, Translator};
+use warren_protocol::{negotiation, table};
 
 use super::context::{Context, queue_not_found};
 use super::declare::generate_name;

@@ -17,9 +17,9 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use warren_core::protocol::connection::CloseReason;
-use warren_core::protocol::error::{AmqpError, MethodId};
-use warren_core::protocol::inbound::{InboundError, Input};
+use warren_protocol::connection::CloseReason;
+use warren_protocol::error::{AmqpError, MethodId};
+use warren_protocol::inbound::{InboundError, Input};
 
 use super::driver::Driver;
 use super::session::Session;

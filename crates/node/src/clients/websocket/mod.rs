@@ -18,7 +18,7 @@ use stream::MessageLength;
 pub(crate) use stream::WebSocketStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use warren_config::PortProtocol;
-use warren_core::protocol::negotiation::protocol_of;
+use warren_protocol::negotiation::protocol_of;
 
 use super::client_endpoint::ClientEndpoint;
 use super::connection::{ByteStream, Socket};

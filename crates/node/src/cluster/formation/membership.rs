@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{NODES_MAX, NodeId, RunNumber};
+use warren_broker::ids::{NODES_MAX, NodeId, RunNumber};
 use warren_platform::fs::{self, Existing, File};
 
 const FILE: &str = "cluster.toml";

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
+use warren_broker::ids::{FIRST_NODE, NodeId};
 use warren_config::{ClusterConfig, Config};
-use warren_core::broker::ids::{FIRST_NODE, NodeId};
 use warren_storage::Log;
 
 use crate::base::clock::ReportedTime;

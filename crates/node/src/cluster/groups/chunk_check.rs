@@ -5,8 +5,8 @@
 //! snapshot before this check has passed. It also finds chunks of which only the descriptor is left, which a snapshot
 //! would pass on unnoticed.
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::part_count;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::part_count;
 use warren_storage::cold::ChunkState;
 use warren_storage::{ColdStore, StorageError};
 

@@ -11,8 +11,8 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::queue::{ConsumerId, QueueCommand};
+use warren_broker::ids::{NodeId, QueueId};
+use warren_broker::queue::{ConsumerId, QueueCommand};
 
 use crate::base::inputs::ShardInput;
 use crate::base::requests::QueueRequest;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::broker::ids::{NodeId, QueueId};
+use warren_broker::ids::{NodeId, QueueId};
 
 use super::consumer_recovery::RECOVERY_TIMEOUT_MS;
 use crate::base::inputs::ShardInput;

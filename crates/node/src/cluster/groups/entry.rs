@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::{batch, queue};
+use warren_broker::ids::QueueId;
+use warren_broker::{batch, queue};
 use warren_storage::Append;
 
 use crate::queues::replay::batches_in;

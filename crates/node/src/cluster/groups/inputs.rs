@@ -1,6 +1,6 @@
 //! Handles the inputs of a group task.
 
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::{GroupTask, Stage};
 use crate::cluster::inputs::{GroupControl, GroupInput, GroupStatus};
@@ -91,7 +91,7 @@ impl GroupTask {
         }
     }
 
-    fn change_queue(&mut self, entry: std::sync::Arc<warren_core::broker::topology::QueueEntry>) {
+    fn change_queue(&mut self, entry: std::sync::Arc<warren_broker::topology::QueueEntry>) {
         match &mut self.stage {
             Stage::Leader(leader) => leader.update_queue(std::sync::Arc::clone(&entry), self.now_ms),
             Stage::Replica(replica) => replica.reconfigure(&entry),
@@ -100,7 +100,7 @@ impl GroupTask {
         self.queues.insert(entry.id, entry);
     }
 
-    fn delete_queue(&mut self, id: warren_core::broker::ids::QueueId) {
+    fn delete_queue(&mut self, id: warren_broker::ids::QueueId) {
         self.queues.remove(&id);
         self.shared.stopped_parts.remove_queue(id);
         match &mut self.stage {

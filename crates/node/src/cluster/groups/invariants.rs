@@ -1,7 +1,7 @@
 //! Invariants that span the replicas of a group. Only the simulation sees all nodes, so only it can check them.
 
-use warren_core::broker::ids::{GroupId, QueueId};
-use warren_core::broker::queue::Queue;
+use warren_broker::ids::{GroupId, QueueId};
+use warren_broker::queue::Queue;
 use warren_platform::witness;
 
 /// After the same entry, a queue is the same on the leader and on each follower.

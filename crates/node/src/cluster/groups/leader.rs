@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{GroupId, NodeId, QueueId};
-use warren_core::broker::queue::QueueCommand;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::{GroupId, NodeId, QueueId};
+use warren_broker::queue::QueueCommand;
+use warren_broker::topology::QueueEntry;
 use warren_platform::IS_SIMULATED;
 use warren_replication::Group;
 
@@ -565,7 +565,7 @@ impl Leader {
     pub(super) fn digests(
         &self,
         read: &dyn Fn(QueueId, u64) -> Option<Bytes>,
-    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
+    ) -> std::collections::BTreeMap<QueueId, Option<warren_broker::queue::Digest>> {
         self.shard.digests(read)
     }
 }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::{NODES_MAX, NodeId, QueueId};
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{NODES_MAX, NodeId, QueueId};
 use warren_platform::sometimes;
 use warren_replication::{Damage, Role};
 use warren_storage::{ColdStore, StorageError};
@@ -159,7 +159,7 @@ impl GroupTask {
 /// Index of a new group's first log entry. The initial state has no entries.
 const FIRST_INDEX: u64 = 2;
 
-type StoredGroup = (GroupRow, Vec<(QueueId, warren_core::broker::queue::Queue)>);
+type StoredGroup = (GroupRow, Vec<(QueueId, warren_broker::queue::Queue)>);
 
 fn read_group(store: &ColdStore, group: u16, queues: &[QueueId]) -> Result<StoredGroup, StorageError> {
     let row = match store.get_group(group, STATE_ROW)? {

@@ -47,10 +47,10 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::queue::Queue;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{GroupId, Home, QueueId};
+use warren_broker::queue::Queue;
+use warren_broker::topology::QueueEntry;
 use warren_replication::{Damage, GroupOptions, PersistentState, Work};
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
@@ -418,7 +418,7 @@ impl GroupTask {
     pub(crate) fn digests(
         &self,
         read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
-    ) -> Option<std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>>> {
+    ) -> Option<std::collections::BTreeMap<QueueId, Option<warren_broker::queue::Digest>>> {
         let mut digests = match &self.stage {
             Stage::AwaitsMetadata(_) | Stage::Loading => return None,
             Stage::Replica(replica) => replica.digests(read),

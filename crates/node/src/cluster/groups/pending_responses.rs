@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use crate::cluster::queue_requests::{Response, ResponseBatch};
 use crate::cluster::queue_server::remote_sessions::NodeResponses;

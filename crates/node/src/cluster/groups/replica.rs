@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use warren_core::broker::ids::{GroupId, QueueId};
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{MemoryPressure, Queue};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{GroupId, QueueId};
+use warren_broker::maps::Map;
+use warren_broker::queue::{MemoryPressure, Queue};
+use warren_broker::topology::QueueEntry;
 use warren_platform::IS_SIMULATED;
 use warren_replication::{CommittedEntry, shard_of};
 use warren_storage::{StorageError, SyncPolicy};
@@ -313,7 +313,7 @@ impl Replica {
     pub(super) fn digests(
         &self,
         read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
-    ) -> BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
+    ) -> BTreeMap<QueueId, Option<warren_broker::queue::Digest>> {
         self.queues.iter().map(|(id, queue)| (*id, queue.digest(|first| read(*id, first)))).collect()
     }
 }

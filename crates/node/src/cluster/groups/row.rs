@@ -1,7 +1,7 @@
 //! The group's row in the cold store.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::codec;
+use warren_broker::codec;
 
 use crate::cluster::queue_server::remote_sessions::SessionTable;
 

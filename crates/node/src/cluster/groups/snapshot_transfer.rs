@@ -10,8 +10,8 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{NodeId, QueueId};
 use warren_replication::{Damage, Work};
 use warren_storage::{ColdBatch, SnapshotScope};
 

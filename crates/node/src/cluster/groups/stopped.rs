@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::GroupId;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::GroupId;
 
 use crate::cluster::handle::Cluster;
 use crate::cluster::inputs::{GroupControl, GroupInput, GroupStatus, QueueClientInput};

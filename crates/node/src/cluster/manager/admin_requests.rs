@@ -3,8 +3,8 @@
 //! [types of their own](crate::base::node_requests).
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use warren_core::broker::ids::{GroupId, NodeId, RunNumber};
-use warren_core::broker::versions::ClusterVersion;
+use warren_broker::ids::{GroupId, NodeId, RunNumber};
+use warren_broker::versions::ClusterVersion;
 use warren_replication::MembersChange;
 
 use crate::base::cluster::placement::Placement;

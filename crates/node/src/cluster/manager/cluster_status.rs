@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use warren_broker::ids::{GroupId, METADATA_GROUP, NodeId};
 
 use crate::base::cluster::placement::Zones;
 use crate::cluster::inputs::GroupStatus;

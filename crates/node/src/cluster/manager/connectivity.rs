@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::reports::Reports;
 use crate::cluster::manager::cluster_status::NodeReport;

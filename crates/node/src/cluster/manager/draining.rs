@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use warren_core::broker::ids::{GroupId, NodeId};
+use warren_broker::ids::{GroupId, NodeId};
 
 use super::connectivity::Connectivity;
 use super::local_node::LocalNode;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 
-use warren_core::broker::ids::{GroupId, NodeId};
-use warren_core::broker::versions::ClusterVersion;
+use warren_broker::ids::{GroupId, NodeId};
+use warren_broker::versions::ClusterVersion;
 use warren_replication::MembersChange;
 
 use crate::base::cluster::members::MemberNode;

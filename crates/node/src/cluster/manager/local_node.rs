@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::broker::ids::{METADATA_GROUP, NodeId};
+use warren_broker::ids::{METADATA_GROUP, NodeId};
 
 use super::Environment;
 use super::admin_requests::{AdminRequest, AdminResponse, NodeIdentity};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use warren_core::broker::advised_command::AdvisedCommand;
-use warren_core::broker::ids::{NODES_MAX, NodeId};
-use warren_core::broker::versions;
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::ids::{NODES_MAX, NodeId};
+use warren_broker::versions;
 
 use super::cluster_status::ClusterStatus;
 use super::local_node::LocalNode;

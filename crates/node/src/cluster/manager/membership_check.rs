@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_core::broker::ids::{NodeId, RunNumber};
+use warren_broker::ids::{NodeId, RunNumber};
 
 use super::local_node::LocalNode;
 use super::{Environment, ManagerOptions};

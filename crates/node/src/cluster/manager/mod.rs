@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use crate::base::cluster::members::MemberNode;
 use crate::base::cluster::placement::Placement;

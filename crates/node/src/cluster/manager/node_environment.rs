@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use warren_core::broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
-use warren_core::broker::queue::QueueCounts;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::versions::ClusterVersion;
+use warren_broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
+use warren_broker::queue::QueueCounts;
+use warren_broker::topology::QueueEntry;
+use warren_broker::versions::ClusterVersion;
 use warren_platform::task;
 use warren_replication::MembersChange;
 
@@ -343,9 +343,9 @@ fn decode_response(bytes: &[u8]) -> Result<AdminResponse, String> {
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::Topology;
     use warren_config::{Config, PeerSecurity, Secret};
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::Topology;
 
     use super::*;
     use crate::base::clock::Clock;

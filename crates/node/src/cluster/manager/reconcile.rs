@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use warren_core::broker::ids::{METADATA_GROUP, NodeId};
+use warren_broker::ids::{METADATA_GROUP, NodeId};
 use warren_replication::MembersChange;
 
 use super::connectivity::better_connected_nodes;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 use warren_platform::task;
 
 use super::planner::Planner;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::{GroupId, NodeId};
+use warren_broker::ids::{GroupId, NodeId};
 
 use super::{Environment, Manager, describe_node};
 use crate::base::node_requests::Rejection;

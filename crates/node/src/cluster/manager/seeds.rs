@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::admin_requests::{AdminRequest, AdminResponse, NodeIdentity};
 use super::{Environment, Manager};

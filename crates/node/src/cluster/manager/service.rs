@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 use warren_platform::task;
 
 use super::environment::Environment;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use warren_core::broker::ids::METADATA_GROUP;
+use warren_broker::ids::METADATA_GROUP;
 
 use super::local_node::LocalNode;
 use super::{Environment, describe_node};

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use warren_core::broker::arguments::StreamStart;
-use warren_core::broker::batch;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
-use warren_core::protocol::translation::Credit;
+use warren_broker::arguments::StreamStart;
+use warren_broker::batch;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
+use warren_protocol::translation::Credit;
 
 use crate::base::inputs::{ClientInput, ClientLink};
 use crate::base::requests::QueueRequest;

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::batch::{mark_as_duplicates, split_records};
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::named::Failure;
-use warren_core::broker::source::Source;
-use warren_core::debug_unreachable;
+use warren_broker::batch::{mark_as_duplicates, split_records};
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::named::Failure;
+use warren_broker::source::Source;
 
 use crate::base::cluster::ClusterState;
 use crate::base::requests::{QueueRequest, ReplyTo};

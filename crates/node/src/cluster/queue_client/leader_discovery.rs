@@ -4,7 +4,7 @@
 //! client queries one node after the other with an empty message, and sends its requests when a node confirms
 //! that it leads.
 
-use warren_core::broker::ids::{NODES_MAX, NodeId};
+use warren_broker::ids::{NODES_MAX, NodeId};
 
 use crate::cluster::handle::Cluster;
 use crate::cluster::queue_requests::QueueHome;

@@ -14,11 +14,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use warren_broker::ids::Home;
+use warren_broker::source::Source;
+use warren_broker::topology::QueueEntry;
 use warren_config::Config;
 use warren_config::Minority;
-use warren_core::broker::ids::Home;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::QueueEntry;
 
 use super::QueueClient;
 use super::consumers::{AttachedConsumer, ConsumerState};

@@ -32,7 +32,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
-use warren_core::broker::ids::{Home, NodeId, QueueId};
+use warren_broker::ids::{Home, NodeId, QueueId};
 use warren_platform::sometimes;
 
 use crate::base::inputs::ShardInput;

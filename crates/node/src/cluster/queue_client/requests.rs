@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::batch::Batch;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{ConsumerId, SeqRange};
-use warren_core::broker::source::Source;
-use warren_core::debug_unreachable;
+use warren_broker::batch::Batch;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{ConsumerId, SeqRange};
+use warren_broker::source::Source;
 
 use super::QueueClient;
 use super::consumers::ConsumerState;

@@ -1,7 +1,7 @@
 //! Handles responses from the server.
 
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::queue::{Delivery, GetReply};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::queue::{Delivery, GetReply};
 
 use super::QueueClient;
 use super::consumers::ConsumerState;

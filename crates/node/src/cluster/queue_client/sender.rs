@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::NodeId;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::NodeId;
 
 use super::in_flight::InFlight;
 use super::leader_discovery::LeaderDiscovery;

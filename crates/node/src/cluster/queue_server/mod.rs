@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
 
 use crate::base::inputs::{ShardInput, TransactionInput};
 use crate::base::mailbox::Mailbox;

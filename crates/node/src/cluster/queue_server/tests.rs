@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
-use warren_core::broker::source::Source;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCounts};
+use warren_broker::source::Source;
 
 use super::QueueServer;
 use crate::base::inputs::{ClientInput, ClientLink, ShardInput};
@@ -247,7 +247,7 @@ fn unsettled_messages_are_requeued_before_other_consumers_continue() {
     assert_eq!(ranges, &[(10, 1), (12, 3)]);
     // A get receives a message, but its client no longer waits.
     let record = batch(0..1, true).records;
-    let message = warren_core::broker::queue::GetReply::Message {
+    let message = warren_broker::queue::GetReply::Message {
         consumer: 0,
         seq: 20,
         record,

@@ -18,10 +18,10 @@
 use aws_lc_rs::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use warren_core::broker::codec;
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::versions::{self, ClusterVersion};
-use warren_core::protocol::wire::truncate;
+use warren_broker::codec;
+use warren_broker::ids::NodeId;
+use warren_broker::versions::{self, ClusterVersion};
+use warren_protocol::wire::truncate;
 use warren_storage::newest_version;
 
 /// Version of the derived content of a frame.

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
-use warren_core::broker::versions::FIRST;
+use warren_broker::versions::FIRST;
 use warren_platform::net::TcpStream;
 
 use super::LinkOptions;

@@ -39,7 +39,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 use warren_platform::net::TcpListener;
 use warren_platform::task;
 use warren_storage::log::PAYLOAD_BYTES_MAX;

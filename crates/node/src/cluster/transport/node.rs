@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwapOption;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::PeerHandler;
 use super::connection::Connection;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::ids::{NodeId, RunNumber};
-use warren_core::protocol::error::AmqpError;
+use warren_broker::ids::{NodeId, RunNumber};
+use warren_protocol::error::AmqpError;
 
 use crate::cluster::metadata_command::{MetadataReply, NodeRun};
 

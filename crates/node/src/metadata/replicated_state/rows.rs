@@ -1,10 +1,10 @@
 //! Encodes the members, recent results and the log index as rows, stored next to the topology's rows.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::codec::{self, DecodeError};
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::topology::{Change, Row};
-use warren_core::protocol::wire::{put_u16, put_u64};
+use warren_broker::codec::{self, DecodeError};
+use warren_broker::ids::NodeId;
+use warren_broker::topology::{Change, Row};
+use warren_protocol::wire::{put_u16, put_u64};
 
 use super::recent_replies::{CommandResult, NodeReplies};
 use crate::base::cluster::members::{ClusterMembers, MemberNode};

@@ -1,9 +1,9 @@
 //! The replicated state machine of the metadata.
 
-use warren_core::broker::codec::{self, DecodeError};
-use warren_core::broker::ids::{MailboxLayout, NodeId};
-use warren_core::broker::topology::{Change, Command, Outcome, RequestingNode, Row, Topology};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
+use warren_broker::codec::{self, DecodeError};
+use warren_broker::ids::{MailboxLayout, NodeId};
+use warren_broker::topology::{Change, Command, Outcome, RequestingNode, Row, Topology};
+use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::recent_replies::{CommandResult, CommandStatus, NodeReplies, RecentReplies};
 use super::rows::{self, MetadataRow};

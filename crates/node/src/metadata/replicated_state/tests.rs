@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use proptest::prelude::*;
-use warren_core::broker::ids::{Home, MailboxLayout, NodeId, QueueId, RunNumber, connection_id_base};
-use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::topology::{Change, Command, Destination, Row, Topology};
+use warren_broker::ids::{Home, MailboxLayout, NodeId, QueueId, RunNumber, connection_id_base};
+use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::topology::{Change, Command, Destination, Row, Topology};
 
 use super::*;
 use crate::base::cluster::members::MemberNode;
@@ -330,7 +330,7 @@ fn any_entry() -> impl Strategy<Value = MetadataEntry> {
 
 fn results_of(
     steps: &[(MetadataEntry, EntryEffects)],
-) -> Vec<(MetadataEntry, Option<Result<MetadataReply, warren_core::protocol::error::AmqpError>>)> {
+) -> Vec<(MetadataEntry, Option<Result<MetadataReply, warren_protocol::error::AmqpError>>)> {
     steps.iter().map(|(entry, effects)| (entry.clone(), effects.result.clone())).collect()
 }
 
@@ -407,7 +407,7 @@ fn the_format_is_unchanged() {
     };
     warren_test_support::golden::check(
         "metadata-entry",
-        warren_core::broker::versions::supported(),
+        warren_broker::versions::supported(),
         any_entry(),
         encode,
         |bytes| MetadataEntry::decode_all(bytes).ok()?.pop(),

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use tokio::sync::oneshot;
+use warren_broker::ids::{Home, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
+use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::topology::{Command, Row, Topology};
 use warren_config::Config;
-use warren_core::broker::ids::{Home, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
-use warren_core::broker::policy::{PolicyScope, PolicySpec};
-use warren_core::broker::topology::{Command, Row, Topology};
-use warren_core::protocol::error::AmqpError;
+use warren_protocol::error::AmqpError;
 use warren_replication::{GroupOptions, shard_of};
 use warren_storage::ColdStore;
 use warren_storage::log::ReadableLog;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
-use warren_core::broker::ids::{METADATA_GROUP, RunNumber};
-use warren_core::broker::topology::{Change, Row};
+use warren_broker::ids::{METADATA_GROUP, RunNumber};
+use warren_broker::topology::{Change, Row};
 use warren_replication::{PersistentState, PersistentStateBuilder, shard_of};
 use warren_storage::cold::MemoryFiles;
 use warren_storage::log::{ReadableLog, StoredRecord};

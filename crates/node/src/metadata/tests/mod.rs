@@ -6,8 +6,8 @@ mod long_entries;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::{Home, METADATA_GROUP};
-use warren_core::broker::topology::Command;
+use warren_broker::ids::{Home, METADATA_GROUP};
+use warren_broker::topology::Command;
 
 use crate::base::inputs::MetadataInput;
 use crate::base::requests::DeleteCondition;

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
 
 use super::Slot;
 use crate::base::requests::{Goal, QueueResponse, ReplyTo};

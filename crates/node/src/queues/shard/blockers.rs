@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use warren_core::broker::ids::TargetQueue;
+use warren_broker::ids::TargetQueue;
 
 use super::core::Core;
 use crate::base::hold::Held;

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::arguments::Overflow;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{Charges, Queue, Usage};
-use warren_core::broker::source::{Source, Storage};
-use warren_core::debug_unreachable;
+use warren_broker::arguments::Overflow;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{Charges, Queue, Usage};
+use warren_broker::source::{Source, Storage};
 
 use super::Slot;
 use super::core::Core;

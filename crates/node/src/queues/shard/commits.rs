@@ -9,11 +9,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use warren_core::broker::batch;
-use warren_core::broker::ids::{Home, QueueId};
-use warren_core::broker::queue::{CommitKey, ForwardedPart};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::batch;
+use warren_broker::ids::{Home, QueueId};
+use warren_broker::queue::{CommitKey, ForwardedPart};
+use warren_broker::source::Source;
+use warren_broker::topology::QueueEntry;
 use warren_platform::sometimes;
 
 use super::blockers::Blocker;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ConsumerId, Effect};
-use warren_core::broker::report_timer::ReportTimer;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::queue::{ConsumerId, Effect};
+use warren_broker::report_timer::ReportTimer;
+use warren_broker::topology::QueueEntry;
 
 use super::awaited_counts::AwaitedCounts;
 use super::charges::Meter;

@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::batch::{self, Message};
-use warren_core::broker::dead_letter::death_count;
-use warren_core::broker::ids::{QueueId, TargetQueue};
-use warren_core::broker::queue::{DeathReason, QueueCommand};
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::broker::undeliverable::Reason;
-use warren_core::debug_unreachable;
+use warren_broker::batch::{self, Message};
+use warren_broker::dead_letter::death_count;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{QueueId, TargetQueue};
+use warren_broker::queue::{DeathReason, QueueCommand};
+use warren_broker::role::QueueRole;
+use warren_broker::source::Source;
+use warren_broker::topology::{QueueEntry, Topology};
+use warren_broker::undeliverable::Reason;
 use warren_platform::sometimes;
 
 use super::blockers::{Blocker, Blockers};

@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::Queue;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::Queue;
 
 use super::Slot;
 use super::core::Core;

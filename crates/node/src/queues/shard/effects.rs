@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::record::LogRecord;
-use warren_core::broker::queue::{
-    CommitKey, ConsumerId, Effect, ForwardedPart, GetReply, QueueCommand, record,
-};
+use warren_broker::ids::QueueId;
+use warren_broker::queue::record::LogRecord;
+use warren_broker::queue::{CommitKey, ConsumerId, Effect, ForwardedPart, GetReply, QueueCommand, record};
 
 use super::commits::Commits;
 use super::core::Core;

@@ -1,10 +1,10 @@
 //! Messages that wait in an exchange: executes cancellations, commits and rollbacks, confirms commits when the target queues
 //! have their messages, and sends checks.
 
-use warren_core::broker::batch::{Message, Role};
-use warren_core::broker::ids::{QueueId, TargetQueue};
-use warren_core::broker::maps::Map;
-use warren_core::broker::{batch, named};
+use warren_broker::batch::{Message, Role};
+use warren_broker::ids::{QueueId, TargetQueue};
+use warren_broker::maps::Map;
+use warren_broker::{batch, named};
 
 use super::blockers::Blocker;
 use super::dead_letters::Transfers;

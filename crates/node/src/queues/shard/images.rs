@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::queue::QueueImage;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::queue::QueueImage;
+use warren_broker::topology::QueueEntry;
 use warren_storage::SnapshotScope;
 
 use super::core::Core;

@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::vec::Drain;
 
 use tokio::sync::oneshot;
-use warren_core::broker::batch::{self, Batch};
-use warren_core::broker::exit::Exit;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::named;
-use warren_core::broker::named::{Action, Refusal};
-use warren_core::broker::queue::{
+use warren_broker::batch::{self, Batch};
+use warren_broker::debug_unreachable;
+use warren_broker::exit::Exit;
+use warren_broker::ids::QueueId;
+use warren_broker::named;
+use warren_broker::named::{Action, Refusal};
+use warren_broker::queue::{
     CommitPart, ConsumerSpec, Forwards, Operation, OperationResult, PartRefusal, Queue, QueueCommand,
     QueueCounts, Reserved,
 };
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::debug_unreachable;
+use warren_broker::source::Source;
+use warren_broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
 use super::refusals::Refused;

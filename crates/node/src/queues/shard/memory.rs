@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{ChunkWrite, DueMessages, Queue, QueueCommand};
-use warren_core::broker::topology::QueueEntry;
-use warren_core::debug_unreachable;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{ChunkWrite, DueMessages, Queue, QueueCommand};
+use warren_broker::topology::QueueEntry;
 
 use super::Shard;
 use super::inputs::send_reply;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
 
 use super::Slot;
 

@@ -68,13 +68,13 @@ use std::task::{Context, Poll};
 use std::vec::Drain;
 
 use tokio::sync::oneshot;
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{Effect, Queue, QueueCommand};
-use warren_core::broker::report_timer::ReportTimer;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::arguments::QueueType;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::queue::{Effect, Queue, QueueCommand};
+use warren_broker::report_timer::ReportTimer;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::QueueEntry;
 
 use self::core::{Core, Slot};
 pub(crate) use self::transfer_routing::route;
@@ -617,7 +617,7 @@ impl Shard {
     pub(crate) fn digests(
         &self,
         read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
-    ) -> std::collections::BTreeMap<QueueId, Option<warren_core::broker::queue::Digest>> {
+    ) -> std::collections::BTreeMap<QueueId, Option<warren_broker::queue::Digest>> {
         self.core.slots.iter().map(|(id, slot)| (*id, slot.queue.digest(|first| read(*id, first)))).collect()
     }
 

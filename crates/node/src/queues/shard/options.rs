@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::ids::Home;
-use warren_core::broker::queue::{Options, Priorities};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::arguments::QueueType;
+use warren_broker::ids::Home;
+use warren_broker::queue::{Options, Priorities};
+use warren_broker::topology::QueueEntry;
 
 pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
     let mut settings = entry.settings.clone();

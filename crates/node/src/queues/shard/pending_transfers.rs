@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::DeathReason;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::DeathReason;
+use warren_broker::topology::QueueEntry;
 
 use crate::base::ticket::Ticket;
 

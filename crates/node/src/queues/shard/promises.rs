@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{QueueCommand, TransactionId};
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{QueueCommand, TransactionId};
 use warren_platform::{sometimes, task};
 
 use super::core::Core;

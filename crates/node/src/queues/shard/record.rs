@@ -9,10 +9,10 @@
 //! - clean stop, started: empty. The node stopped cleanly if a clean stop is the shard's last record
 
 use bytes::Bytes;
-use warren_core::broker::codec;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::Delivered;
-pub(crate) use warren_core::broker::queue::record::{CHANGES, ENQUEUE, SETTLE};
+use warren_broker::codec;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::Delivered;
+pub(crate) use warren_broker::queue::record::{CHANGES, ENQUEUE, SETTLE};
 use warren_storage::Append;
 
 use crate::base::shared::METADATA_SHARD;

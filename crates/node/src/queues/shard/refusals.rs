@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::arguments::Overflow;
-use warren_core::broker::batch;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::DeathReason;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::undeliverable::Reason;
+use warren_broker::arguments::Overflow;
+use warren_broker::batch;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::DeathReason;
+use warren_broker::source::Source;
+use warren_broker::topology::QueueEntry;
+use warren_broker::undeliverable::Reason;
 
 use super::core::Core;
 use super::dead_letters::Transfers;

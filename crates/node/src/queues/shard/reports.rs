@@ -1,9 +1,9 @@
 //! Reports for operators: trace entries, and the log lines and events for the notices of queues.
 
-use warren_core::broker::queue::{Effect, GetReply, Notice};
-use warren_core::broker::topology::EVENT_VHOST;
-use warren_core::broker::trace::{Entry, Event};
-use warren_core::broker::{batch, trace};
+use warren_broker::queue::{Effect, GetReply, Notice};
+use warren_broker::topology::EVENT_VHOST;
+use warren_broker::trace::{Entry, Event};
+use warren_broker::{batch, trace};
 
 use super::Slot;
 use super::dead_letters::Transfers;

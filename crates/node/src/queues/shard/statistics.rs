@@ -1,6 +1,6 @@
 //! Queue statistics of a shard.
 
-use warren_core::broker::exit::Exit;
+use warren_broker::exit::Exit;
 
 use super::Slot;
 use crate::base::clock::Clock;

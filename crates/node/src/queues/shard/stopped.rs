@@ -9,9 +9,9 @@
 
 use std::sync::Arc;
 
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{Operation, OperationResult};
 use warren_config::Config;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{Operation, OperationResult};
 
 use super::commits::Commits;
 use super::core::Core;

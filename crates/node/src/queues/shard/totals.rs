@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::codec;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::{Map, Set};
-use warren_core::broker::queue::WaitReason;
+use warren_broker::arguments::QueueType;
+use warren_broker::codec;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::{Map, Set};
+use warren_broker::queue::WaitReason;
 
 use super::Slot;
 use crate::base::clock::Clock;

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
+use warren_broker::batch::{Message, Role};
+use warren_broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
+use warren_broker::exit::Exit;
+use warren_broker::ids::TargetQueue;
+use warren_broker::queue::DeathReason;
+use warren_broker::role::QueueRole;
+use warren_broker::source::Source;
+use warren_broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
+use warren_broker::undeliverable::{Reason, Undeliverable};
+use warren_broker::{batch, delay, named};
 use warren_config::Config;
-use warren_core::broker::batch::{Message, Role};
-use warren_core::broker::dead_letter::{Death, automatic_deaths_after, dead_letter_header, visited_queues};
-use warren_core::broker::exit::Exit;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::queue::DeathReason;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
-use warren_core::broker::undeliverable::{Reason, Undeliverable};
-use warren_core::broker::{batch, delay, named};
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
+use warren_protocol::properties::Properties;
+use warren_protocol::table;
 
 use super::dead_letters::Transfers;
 use super::undeliverable;

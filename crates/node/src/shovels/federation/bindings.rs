@@ -19,8 +19,8 @@ use amq_protocol::protocol::exchange::AMQPMethod as Exchange;
 use amq_protocol::protocol::{AMQPClass, channel, exchange, queue};
 use amq_protocol::types::ShortString;
 use tokio::time::{Instant, sleep, sleep_until};
-use warren_core::broker::shovel::federation::{CollectingExchange, Link, UpstreamBinding};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::shovel::federation::{CollectingExchange, Link, UpstreamBinding};
+use warren_protocol::reply_code::ReplyCode;
 
 use crate::base::shared::Shared;
 use crate::shovels::client::{AmqpClient, describe_unexpected, is_not_found};

@@ -10,9 +10,9 @@ use amq_protocol::protocol::{AMQPClass, queue};
 use amq_protocol::types::ShortString;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::broker::shovel::federation::Link;
-use warren_core::broker::shovel::{Component, Definition, VhostParameter};
-use warren_core::protocol::uri::AmqpUri;
+use warren_broker::shovel::federation::Link;
+use warren_broker::shovel::{Component, Definition, VhostParameter};
+use warren_protocol::uri::AmqpUri;
 
 use crate::base::shared::Shared;
 use crate::shovels::client::{AmqpClient, describe_unexpected, is_not_found};

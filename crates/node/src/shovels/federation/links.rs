@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::shovel::federation::{Link, LinkKind};
-use warren_core::broker::shovel::{Shovel, ShovelId};
+use warren_broker::shovel::federation::{Link, LinkKind};
+use warren_broker::shovel::{Shovel, ShovelId};
 
 use crate::base::shared::Shared;
 

@@ -15,7 +15,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use warren_core::broker::shovel::federation::{Link, LinkKind};
+use warren_broker::shovel::federation::{Link, LinkKind};
 
 pub(super) use self::cleanup::clean_up;
 pub(super) use self::invalid::InvalidMessage;

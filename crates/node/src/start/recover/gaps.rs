@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::broker::ids::GroupId;
-use warren_core::broker::topology::Row;
+use warren_broker::ids::GroupId;
+use warren_broker::topology::Row;
 use warren_storage::{ColdBatch, ColdStore, StorageError};
 
 use crate::base::shared::METADATA_SHARD;

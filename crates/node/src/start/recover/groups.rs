@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::broker::ids::{GroupId, METADATA_GROUP};
-use warren_core::broker::topology::Row;
+use warren_broker::ids::{GroupId, METADATA_GROUP};
+use warren_broker::topology::Row;
 use warren_replication::{PersistentState, PersistentStateBuilder, shard_of};
 use warren_storage::log::READABLE_SHARDS;
 use warren_storage::{ColdStore, Entry, StorageError};

@@ -9,12 +9,12 @@ mod salvage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{GroupId, Home, MailboxLayout, QueueId};
+use warren_broker::maps::Map;
+use warren_broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
+use warren_broker::topology::{Change, QueueEntry, Row, Topology};
 use warren_config::Config;
-use warren_core::broker::ids::{GroupId, Home, MailboxLayout, QueueId};
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{MemoryPressure, Queue, SPILL_BYTES_MIN};
-use warren_core::broker::topology::{Change, QueueEntry, Row, Topology};
-use warren_core::debug_unreachable;
 use warren_replication::PersistentStateBuilder;
 use warren_storage::log::{LogReader, LostRecords};
 use warren_storage::{

@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_core::broker::batch::Batch;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{Queue, SeqRange};
-use warren_core::broker::seq_set::SeqSet;
-use warren_core::broker::topology::{Change, QueueEntry, Row, Topology};
+use warren_broker::batch::Batch;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::queue::{Queue, SeqRange};
+use warren_broker::seq_set::SeqSet;
+use warren_broker::topology::{Change, QueueEntry, Row, Topology};
 use warren_storage::cold::{ColdLosses, UnreadableChunk};
 use warren_storage::log::LostRecords;
 use warren_storage::{Entry, StorageError};
@@ -432,7 +432,7 @@ impl MessageChanges {
     fn of(entry: &Entry<'_>) -> Self {
         // The numbers of damaged messages are still of interest.
         let read_batch = |records: &[u8]| Some(batches_of_entry(entry)(records).unwrap_or_default());
-        let decoded = warren_core::broker::queue::record::decode(entry.kind, entry.payload, &read_batch);
+        let decoded = warren_broker::queue::record::decode(entry.kind, entry.payload, &read_batch);
         let mut changes = Self { is_readable: decoded.is_some(), ..Self::default() };
         for (queue, of_queue) in decoded.unwrap_or_default() {
             let count = |batch: &Batch| (batch.count > 0).then_some(batch.count.into());

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Bytes;
-use warren_core::broker::batch::{Batch, Message};
-use warren_core::broker::queue::record::{LogRecord, encode};
-use warren_core::broker::queue::{Changes, CommitPart, Effect, Forwards, GetReply, Options, QueueCommand};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{self, Destination};
+use warren_broker::batch::{Batch, Message};
+use warren_broker::queue::record::{LogRecord, encode};
+use warren_broker::queue::{Changes, CommitPart, Effect, Forwards, GetReply, Options, QueueCommand};
+use warren_broker::source::Source;
+use warren_broker::topology::{self, Destination};
 use warren_storage::{Append, ColdOptions, SyncPolicy, open_directory};
 
 use super::*;

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::QueueEntry;
 use warren_platform::task;
 
 use crate::admin::Admin;

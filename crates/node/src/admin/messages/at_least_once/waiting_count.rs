@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::batch;
-use warren_core::broker::queue::{BrowseRequest, Usage};
-use warren_core::broker::undeliverable::SourceKind;
+use warren_broker::batch;
+use warren_broker::queue::{BrowseRequest, Usage};
+use warren_broker::undeliverable::SourceKind;
 
 use crate::admin::messages::filter::MessageFilter;
 use crate::admin::messages::pages::{FIRST_PAGE, MessagePages};

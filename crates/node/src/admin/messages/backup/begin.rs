@@ -21,9 +21,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::broker::ids::{Home, NodeId, QueueId};
-use warren_core::broker::queue::Unfinished;
-use warren_core::broker::topology::{QueueEntry, Topology};
+use warren_broker::ids::{Home, NodeId, QueueId};
+use warren_broker::queue::Unfinished;
+use warren_broker::topology::{QueueEntry, Topology};
 use warren_platform::{random, task};
 
 use super::BackupSource;

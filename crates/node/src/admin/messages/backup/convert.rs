@@ -1,15 +1,15 @@
 //! Converts the records of a queue to saved messages, and saved messages to transfers into a queue.
 
 use bytes::Bytes;
-use warren_core::broker::arguments::OFFSET_MAX;
-use warren_core::broker::batch::{Message, Role};
-use warren_core::broker::dead_letter::death_queues;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::broker::undeliverable::Undeliverable;
-use warren_core::broker::{batch, named};
-use warren_core::protocol::{properties, unframed};
+use warren_broker::arguments::OFFSET_MAX;
+use warren_broker::batch::{Message, Role};
+use warren_broker::dead_letter::death_queues;
+use warren_broker::role::QueueRole;
+use warren_broker::source::Source;
+use warren_broker::topology::{QueueEntry, Topology};
+use warren_broker::undeliverable::Undeliverable;
+use warren_broker::{batch, named};
+use warren_protocol::{properties, unframed};
 
 use super::saved_message::SavedMessage;
 use crate::admin::messages::undeliverable::is_queue_for_them;

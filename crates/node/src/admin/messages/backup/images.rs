@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
+use warren_broker::ids::{GroupId, Home, QueueId};
+use warren_broker::queue::SegmentImage;
 use warren_config::Config;
-use warren_core::broker::ids::{GroupId, Home, QueueId};
-use warren_core::broker::queue::SegmentImage;
 use warren_platform::{sometimes, task};
 
 use super::pages::KeptQueue;
@@ -286,8 +286,8 @@ pub(super) async fn release(admin: &Admin, id: BackupId) -> Result<Vec<Home>, Ba
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::{Command, Topology};
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::{Command, Topology};
 
     use super::*;
     use crate::base::clock::Clock;

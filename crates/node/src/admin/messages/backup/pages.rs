@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
+use warren_broker::queue::SegmentImage;
+use warren_broker::topology::QueueEntry;
 use warren_config::Config;
-use warren_core::broker::queue::SegmentImage;
-use warren_core::broker::topology::QueueEntry;
 
 use super::convert;
 use super::requests::{BackupError, Page, ReadPosition};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use warren_core::broker::ids::{Home, NodeId, QueueId};
-use warren_core::broker::queue::Unfinished;
+use warren_broker::ids::{Home, NodeId, QueueId};
+use warren_broker::queue::Unfinished;
 
 use super::images;
 use super::selection::BackupSelection;

@@ -15,11 +15,11 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use warren_core::broker::queue::SegmentImage;
-use warren_core::broker::topology::{QueueEntry, Topology};
-use warren_core::protocol::json::table_to_json;
+use warren_broker::queue::SegmentImage;
+use warren_broker::topology::{QueueEntry, Topology};
 use warren_platform::fs::{Existing, File};
 use warren_platform::{fs, task};
+use warren_protocol::json::table_to_json;
 
 use super::file::{Contents, FileWriter};
 use super::selection::source_of;

@@ -5,10 +5,10 @@
 //! undeliverable message as JSON. A change needs a new version of the file, and the old decoder must stay.
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::codec;
-use warren_core::broker::undeliverable::Undeliverable;
-use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::unframed;
+use warren_broker::codec;
+use warren_broker::undeliverable::Undeliverable;
+use warren_protocol::inbound::Publish;
+use warren_protocol::unframed;
 
 use crate::clients::connection::check_properties;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use warren_broker::policy::Pattern;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::{QueueEntry, Topology};
 use warren_config::Config;
-use warren_core::broker::policy::Pattern;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::{QueueEntry, Topology};
 
 use super::BackupSource;
 use crate::admin::messages::requests::{MessageSource, QueueName};

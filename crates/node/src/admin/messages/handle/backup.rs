@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
-use warren_core::broker::rights::Right;
-use warren_core::broker::topology::Topology;
-use warren_core::broker::topology::{Command, QueueEntry};
+use warren_broker::rights::Right;
+use warren_broker::topology::Topology;
+use warren_broker::topology::{Command, QueueEntry};
 
 use super::{ControlError, Messages};
 use crate::admin::messages::backup::begin::{BackupPlan, begin, tell_all};

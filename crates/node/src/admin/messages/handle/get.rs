@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::queue::{ConsumerId, GetReply};
-use warren_core::broker::seq_set::SeqSet;
-use warren_core::broker::topology::QueueEntry;
-use warren_core::broker::{batch, delivery_count};
-use warren_core::protocol::properties::Properties;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::TargetQueue;
+use warren_broker::queue::{ConsumerId, GetReply};
+use warren_broker::seq_set::SeqSet;
+use warren_broker::topology::QueueEntry;
+use warren_broker::{batch, delivery_count};
 use warren_platform::task;
+use warren_protocol::properties::Properties;
 
 use super::{ControlError, Messages, control_error};
 use crate::admin::control::no_queue;
@@ -163,10 +163,10 @@ mod tests {
     use std::task::Poll;
 
     use bytes::Bytes;
+    use warren_broker::batch::{Batch, Message};
+    use warren_broker::ids::MailboxLayout;
+    use warren_broker::topology::{self, Topology};
     use warren_config::Config;
-    use warren_core::broker::batch::{Batch, Message};
-    use warren_core::broker::ids::MailboxLayout;
-    use warren_core::broker::topology::{self, Topology};
 
     use super::*;
     use crate::admin::control::Control;

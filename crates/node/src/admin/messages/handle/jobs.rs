@@ -1,9 +1,9 @@
 //! Runs message jobs, on the node that leads the queue.
 
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::maps::Set;
-use warren_core::broker::queue::{Operation, OperationResult};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::NodeId;
+use warren_broker::maps::Set;
+use warren_broker::queue::{Operation, OperationResult};
+use warren_broker::topology::QueueEntry;
 
 use super::{ControlError, Messages};
 use crate::admin::control::mask_quotes;

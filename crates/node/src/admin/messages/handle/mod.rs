@@ -13,11 +13,11 @@ mod search;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use warren_core::broker::topology::QueueEntry;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::unframed;
+use warren_broker::topology::QueueEntry;
+use warren_protocol::error::AmqpError;
+use warren_protocol::inbound::Publish;
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::unframed;
 
 use crate::admin::Admin;
 use crate::admin::control::{Control, ControlError, NO_CONNECTION, no_queue};

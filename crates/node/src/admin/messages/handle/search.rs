@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::topology::QueueEntry;
 
 use super::{ControlError, Messages};
 use crate::admin::messages::filter::MessageFilter;

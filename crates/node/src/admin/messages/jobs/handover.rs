@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use warren_core::broker::ids::{Home, NodeId};
-use warren_core::broker::topology::QueueEntry;
+use warren_broker::ids::{Home, NodeId};
+use warren_broker::topology::QueueEntry;
 
 use super::registry::MessageJob;
 use crate::admin::Admin;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use warren_core::broker::batch;
-use warren_core::broker::exit::Exit;
-use warren_core::broker::queue::{
+use warren_broker::batch;
+use warren_broker::exit::Exit;
+use warren_broker::queue::{
     BrowseRequest, LOOP_REQUEUES_MIN, MessageState, Operation, OperationResult, POISON_REQUEUES_MIN,
     is_before_ends,
 };
-use warren_core::broker::source::Source;
+use warren_broker::source::Source;
 use warren_platform::sometimes;
 
 use super::handover::follow_leader;

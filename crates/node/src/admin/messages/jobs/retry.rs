@@ -9,16 +9,16 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::batch::Message;
-use warren_core::broker::dead_letter::death_queues;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::rights::Right;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{RouteError, RouteQuery, Topology, remove_repeated_keys};
-use warren_core::broker::undeliverable::{Reason, SourceKind, Undeliverable};
-use warren_core::broker::{batch, delay};
-use warren_core::protocol::properties::Properties;
+use warren_broker::batch::Message;
+use warren_broker::dead_letter::death_queues;
+use warren_broker::ids::TargetQueue;
+use warren_broker::rights::Right;
+use warren_broker::role::QueueRole;
+use warren_broker::source::Source;
+use warren_broker::topology::{RouteError, RouteQuery, Topology, remove_repeated_keys};
+use warren_broker::undeliverable::{Reason, SourceKind, Undeliverable};
+use warren_broker::{batch, delay};
+use warren_protocol::properties::Properties;
 
 use super::job::{CONFIRM_GRACE_PERIOD, TARGET_FULL};
 use super::transfers;

@@ -1,15 +1,15 @@
 //! Prepares messages for another queue or exchange, and finds their targets.
 
 use amq_protocol::types::AMQPValue;
+use warren_broker::batch::Message;
+use warren_broker::deduplication::with_former_place;
+use warren_broker::delay;
+use warren_broker::ids::TargetQueue;
+use warren_broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, Topology};
+use warren_broker::undeliverable::ObjectName;
 use warren_config::Config;
-use warren_core::broker::batch::Message;
-use warren_core::broker::deduplication::with_former_place;
-use warren_core::broker::delay;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::{QueueEntry, RouteError, RouteInfo, RouteQuery, Topology};
-use warren_core::broker::undeliverable::ObjectName;
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::table;
+use warren_protocol::properties::Properties;
+use warren_protocol::table;
 
 use crate::admin::control::ControlError;
 use crate::admin::messages::requests::{JobSpec, TransferDestination};

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use jsonwebtoken::{Algorithm, Validation, decode, decode_header};
 use serde_json::{Map, Value};
+use warren_broker::rights::Scopes;
 use warren_config::Oauth2;
-use warren_core::broker::rights::Scopes;
 
 use super::identity::{Identity, LoginError, Token};
 use keys::Keys;

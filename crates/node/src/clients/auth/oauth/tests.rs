@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::{Value, json};
+use warren_broker::rights::Right;
 use warren_config::TokenKey;
-use warren_core::broker::rights::Right;
 
 use super::*;
 

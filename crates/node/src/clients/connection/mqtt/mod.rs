@@ -7,13 +7,13 @@ mod will;
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::arguments::describe_object;
-use warren_core::broker::queue::RetainedMessage;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::{Command, Destination, QueueEntry};
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::translation::{MqttSession, RETAINED_TAG, Response, RetainedQuery};
+use warren_broker::arguments::describe_object;
+use warren_broker::queue::RetainedMessage;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::{Command, Destination, QueueEntry};
+use warren_protocol::error::AmqpError;
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::{MqttSession, RETAINED_TAG, Response, RetainedQuery};
 
 use super::context::Context;
 use super::session::Session;

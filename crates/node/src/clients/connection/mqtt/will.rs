@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::translation::{MqttSession, OriginalKind, Will};
 use warren_platform::task;
+use warren_protocol::error::AmqpError;
+use warren_protocol::inbound::Publish;
+use warren_protocol::properties::Properties;
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::{MqttSession, OriginalKind, Will};
 
 use crate::base::connections::client_ids::{HasMqttClient, HeldId, Usage};
 use crate::clients::Clients;

@@ -1,9 +1,9 @@
 //! Finds out whether a publish may be stored: how much it needs of the [budget for alarms](crate::base::resources::alarm_budget),
 //! and whether it goes to a [group without a majority](crate::base::resources::missing_majorities).
 
-use warren_core::broker::ids::TargetQueue;
-use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::properties::Properties;
+use warren_broker::ids::TargetQueue;
+use warren_protocol::inbound::Publish;
+use warren_protocol::properties::Properties;
 
 use super::Publisher;
 use super::headers::routing_headers;

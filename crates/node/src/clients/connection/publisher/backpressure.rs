@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::ids::{QueueId, TargetQueue};
+use warren_broker::ids::{QueueId, TargetQueue};
 
 use crate::base::clock::Clock;
 use crate::base::connections::replies::Requester;

@@ -1,12 +1,12 @@
 //! Cache for publishes that differ from earlier ones only in their body. They are not decoded, checked or
 //! routed again.
 
-use warren_core::broker::batch::{Message, RecordTemplate};
-use warren_core::broker::channel::ChannelId;
-use warren_core::broker::channel::routes::{Route, RouteIndex};
-use warren_core::debug_unreachable;
-use warren_core::protocol::frame_templates::{FrameTemplate, FrameTemplates};
-use warren_core::protocol::inbound::Publish;
+use warren_broker::batch::{Message, RecordTemplate};
+use warren_broker::channel::ChannelId;
+use warren_broker::channel::routes::{Route, RouteIndex};
+use warren_broker::debug_unreachable;
+use warren_protocol::frame_templates::{FrameTemplate, FrameTemplates};
+use warren_protocol::inbound::Publish;
 
 use super::{OPEN_BATCH_BYTES_MAX, Publisher};
 use crate::clients::connection::context::Context;

@@ -7,16 +7,16 @@
 //! The copy of a private message, such as a reply, goes only to the exclusive queues of the connection that may see it.
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
-use warren_core::broker::batch::Batch;
-use warren_core::broker::batch::{self, Message};
-use warren_core::broker::channel::ChannelId;
-use warren_core::broker::ids::{ConnectionId, QueueId, TargetQueue};
-use warren_core::broker::queue::Delivery;
-use warren_core::broker::rights::private_to;
-use warren_core::broker::trace::{Entry, Event};
-use warren_core::protocol::properties::{Properties, encode_header};
-use warren_core::protocol::wire::truncate;
-use warren_core::protocol::{properties, table};
+use warren_broker::batch::Batch;
+use warren_broker::batch::{self, Message};
+use warren_broker::channel::ChannelId;
+use warren_broker::ids::{ConnectionId, QueueId, TargetQueue};
+use warren_broker::queue::Delivery;
+use warren_broker::rights::private_to;
+use warren_broker::trace::{Entry, Event};
+use warren_protocol::properties::{Properties, encode_header};
+use warren_protocol::wire::truncate;
+use warren_protocol::{properties, table};
 
 use super::Publisher;
 use super::{publish_request, send_now};

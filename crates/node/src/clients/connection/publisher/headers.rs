@@ -1,10 +1,10 @@
 //! Headers and properties of a publish that the broker reads or changes.
 
-use warren_core::broker::arguments::type_name;
-use warren_core::broker::{delay, named};
-use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::properties::{Edit, Properties};
-use warren_core::protocol::{properties, table};
+use warren_broker::arguments::type_name;
+use warren_broker::{delay, named};
+use warren_protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::properties::{Edit, Properties};
+use warren_protocol::{properties, table};
 
 /// Headers that change the route, such as the keys in `CC` and `BCC` (RabbitMQ: Sender-selected Distribution).
 #[derive(Default)]

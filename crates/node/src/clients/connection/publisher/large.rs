@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::arguments::QueueType;
-use warren_core::broker::batch::{Batch, Message, PREFIX_BYTES_MAX};
-use warren_core::broker::channel::ChannelId;
-use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::topology::Topology;
-use warren_core::protocol::error::AmqpError;
-use warren_core::protocol::inbound::{LARGE_PUBLISH_HEADROOM, LargePublish};
+use warren_broker::arguments::QueueType;
+use warren_broker::batch::{Batch, Message, PREFIX_BYTES_MAX};
+use warren_broker::channel::ChannelId;
+use warren_broker::channel::outgoing::{ClosedBatch, PendingConfirms};
+use warren_broker::ids::TargetQueue;
+use warren_broker::topology::Topology;
+use warren_protocol::error::AmqpError;
+use warren_protocol::inbound::{LARGE_PUBLISH_HEADROOM, LargePublish};
 use warren_storage::ReadableLog;
 use warren_storage::shared_buffers::share;
 

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::channel::outgoing::{ClosedBatch, PendingConfirms};
-use warren_core::broker::ids::TargetQueue;
+use warren_broker::channel::outgoing::{ClosedBatch, PendingConfirms};
+use warren_broker::ids::TargetQueue;
 
 use super::backpressure::FullReceivers;
 use super::{Publisher, publisher_id};

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use warren_broker::channel::routes::{Route, RouteCache, RouteIndex};
+use warren_broker::ids::TargetQueue;
+use warren_broker::named;
+use warren_broker::role::QueueRole;
+use warren_broker::topology::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 use warren_config::PortProtocol;
-use warren_core::broker::channel::routes::{Route, RouteCache, RouteIndex};
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::named;
-use warren_core::broker::role::QueueRole;
-use warren_core::broker::topology::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
-use warren_core::protocol::error::{AmqpError, not_found, precondition_failed};
-use warren_core::protocol::inbound::Publish;
-use warren_core::protocol::properties::Properties;
-use warren_core::protocol::reply_code::ReplyCode;
-use warren_core::protocol::translation::OriginalKind;
+use warren_protocol::error::{AmqpError, not_found, precondition_failed};
+use warren_protocol::inbound::Publish;
+use warren_protocol::properties::Properties;
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::OriginalKind;
 
 use super::headers::RoutingHeaders;
 use super::named::{LastHalfQueue, Waiting};

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use warren_core::broker::batch::Role;
-use warren_core::broker::channel::ChannelId;
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::source::Source;
+use warren_broker::batch::Role;
+use warren_broker::channel::ChannelId;
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::source::Source;
 use warren_platform::task;
 
 use super::routing::PublishRoute;

@@ -2,13 +2,13 @@
 //! tx).
 
 use amq_protocol::protocol::{AMQPClass, tx};
-use warren_core::broker::batch;
-use warren_core::broker::channel::ChannelId;
-use warren_core::broker::ids::TargetQueue;
-use warren_core::broker::maps::Map;
-use warren_core::debug_unreachable;
-use warren_core::protocol::error::{AmqpError, precondition_failed};
-use warren_core::protocol::reply_code::ReplyCode;
+use warren_broker::batch;
+use warren_broker::channel::ChannelId;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::TargetQueue;
+use warren_broker::maps::Map;
+use warren_protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::reply_code::ReplyCode;
 
 use super::routing::RouteParts;
 use super::unverified::verify_transaction;

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use warren_broker::channel::ChannelId;
+use warren_broker::debug_unreachable;
 use warren_config::Minority;
-use warren_core::broker::channel::ChannelId;
-use warren_core::debug_unreachable;
-use warren_core::protocol::error::AmqpError;
+use warren_protocol::error::AmqpError;
 
 use crate::base::resources::missing_majorities::Majority;
 use crate::base::shared::Shared;

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 
 use amq_protocol::types::AMQPValue;
 use bytes::Bytes;
+use warren_broker::batch::{Batch, Message};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{GroupId, MailboxLayout, NodeId, QueueId};
+use warren_broker::queue::{ConsumerSpec, Digest};
+use warren_broker::source::Source;
+use warren_broker::topology::{Command, QueueEntry, Topology};
 use warren_config::Config;
-use warren_core::broker::batch::{Batch, Message};
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{GroupId, MailboxLayout, NodeId, QueueId};
-use warren_core::broker::queue::{ConsumerSpec, Digest};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::{Command, QueueEntry, Topology};
 use warren_replication::{GroupOptions, PersistentState, PersistentStateBuilder, shard_of};
 use warren_storage::cold::MemoryFiles;
 use warren_storage::log::{ReadableLog, StoredRecord};
@@ -582,8 +582,7 @@ pub(super) fn delivered(answers: &[Response]) -> Vec<(u64, String, bool)> {
     for answer in answers {
         let Response::Deliver(delivery) = answer else { continue };
         for entry in &delivery.entries {
-            let (message, _) =
-                warren_core::broker::batch::read(&delivery.data[entry.offset as usize..]).unwrap();
+            let (message, _) = warren_broker::batch::read(&delivery.data[entry.offset as usize..]).unwrap();
             let body = String::from_utf8(message.body.to_vec()).unwrap();
             all.push((entry.seq, body, entry.redelivered));
         }

@@ -1,7 +1,7 @@
 //! Consumers that return to a new leader compete with new ones.
 
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::queue::ConsumerSpec;
+use warren_broker::ids::{NodeId, QueueId};
+use warren_broker::queue::ConsumerSpec;
 
 use super::cluster::{self, Session, TestCluster, consume, publish};
 use crate::base::requests::{ConsumeError, QueueRequest, QueueResponse};

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::batch::read;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{NodeId, QueueId, TargetQueue};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::Command;
+use warren_broker::batch::read;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{NodeId, QueueId, TargetQueue};
+use warren_broker::source::Source;
+use warren_broker::topology::Command;
 
 use super::cluster::{Session, TestCluster, consume, declare, publish, settle};
 use super::message_count;

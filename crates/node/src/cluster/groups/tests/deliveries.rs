@@ -1,8 +1,8 @@
 //! Deliveries of a leader that another one replaces.
 
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::queue::ConsumerSpec;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{NodeId, QueueId};
+use warren_broker::queue::ConsumerSpec;
 
 use super::FIRST_SEQ;
 use super::cluster::{self, Session, TestCluster, consume, delivered, publish, settle};

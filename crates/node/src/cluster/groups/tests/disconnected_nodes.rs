@@ -1,6 +1,6 @@
 //! Deletions with `if_unused` while a consumer's node is disconnected.
 
-use warren_core::broker::ids::{NodeId, QueueId};
+use warren_broker::ids::{NodeId, QueueId};
 
 use super::cluster::{self, Session, TestCluster, consume};
 use crate::base::requests::{DeleteCondition, QueueRequest, QueueResponse};

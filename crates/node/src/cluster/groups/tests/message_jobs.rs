@@ -1,7 +1,7 @@
 //! Operators browse and claim messages of replicated queues.
 
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::queue::BrowseRequest;
+use warren_broker::ids::{NodeId, QueueId};
+use warren_broker::queue::BrowseRequest;
 
 use super::cluster::{NODES, Session, TestCluster, publish};
 use crate::base::inputs::ShardInput;

@@ -8,9 +8,9 @@ mod disconnected_nodes;
 mod message_jobs;
 mod snapshot_transfer;
 
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{BASIC_GET_CONSUMER, GetReply};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{BASIC_GET_CONSUMER, GetReply};
 use warren_replication::MembersChange;
 use warren_storage::ColdBatch;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::broker::ids::{GroupId, NodeId};
+use warren_broker::ids::{GroupId, NodeId};
 
 use super::{ClusterView, GroupOverview, NodeIntent, PlanStep, Planner};
 

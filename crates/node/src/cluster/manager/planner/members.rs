@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 
-use warren_core::broker::ids::NodeId;
+use warren_broker::ids::NodeId;
 
 use super::selection::{ReplicaCounts, Selection};
 use super::{ClusterView, GroupMembers, GroupOverview, PendingChange, PlanStep, Planner, is_metadata_group};

@@ -16,7 +16,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::broker::ids::{GroupId, METADATA_GROUP, NodeId};
+use warren_broker::ids::{GroupId, METADATA_GROUP, NodeId};
 use warren_replication::MembersChange;
 
 use crate::base::cluster::placement::Placement;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use warren_core::broker::ids::{GroupId, NodeId};
+use warren_broker::ids::{GroupId, NodeId};
 
 use super::{ClusterView, GroupMembers, GroupOverview, METADATA_VOTERS_MAX, is_metadata_group};
 use crate::base::cluster::placement::Capacity;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
-use warren_core::broker::ids::{GroupId, NODES_MAX};
+use warren_broker::ids::{GroupId, NODES_MAX};
 use warren_replication::MembersChange;
 
 use super::requests::RequestSource;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::Receiver;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::queue::{Delivery, DeliveryEntry, GetReply};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::queue::{Delivery, DeliveryEntry, GetReply};
 
 use super::harness::TestClient;
 use super::test_group::{QUEUE, batch, consumer_spec};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::queue::{CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange};
-use warren_core::broker::source::Source;
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::NodeId;
+use warren_broker::queue::{CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange};
+use warren_broker::source::Source;
 
 use super::test_group::{BUSY_BATCHES, FakePeers, QUEUE, batch, client, consumer_spec, shared};
 use crate::base::commit::{Commit, CommitRefusal};

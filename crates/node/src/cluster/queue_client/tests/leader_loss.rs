@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{Home, QueueId, TargetQueue};
-use warren_core::broker::queue::{self, Delivery, DeliveryEntry, GetReply};
-use warren_core::broker::source::Source;
-use warren_core::broker::topology::Command;
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{Home, QueueId, TargetQueue};
+use warren_broker::queue::{self, Delivery, DeliveryEntry, GetReply};
+use warren_broker::source::Source;
+use warren_broker::topology::Command;
 
 use super::harness::{TestClient, confirms, dead_letter_ticket};
 use super::test_group::{QUEUE, batch, client, consumer_spec};

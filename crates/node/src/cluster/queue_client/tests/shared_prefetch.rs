@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, SharedPrefetch};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, SharedPrefetch};
 
 use super::harness::TestClient;
 use super::test_group::{QUEUE, batch, consumer_spec};

@@ -6,15 +6,13 @@ use std::io::Write;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
+use warren_broker::batch::{self, Batch, Message};
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::{MailboxLayout, NodeId, QueueId};
+use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCommand, QueueCounts};
+use warren_broker::topology::Topology;
 use warren_config::Config;
-use warren_core::broker::batch::{self, Batch, Message};
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::{MailboxLayout, NodeId, QueueId};
-use warren_core::broker::queue::{
-    ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, QueueCommand, QueueCounts,
-};
-use warren_core::broker::topology::Topology;
 
 use crate::base::clock::Clock;
 use crate::base::inputs::{ClientInput, ClientLink, ShardInput};

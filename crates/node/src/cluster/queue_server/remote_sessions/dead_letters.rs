@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_core::broker::batch::{self, Batch};
+use warren_broker::batch::{self, Batch};
 
 use super::table::BatchRanges;
 use crate::base::inputs::ShardInput;

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::task::{Context, Poll};
 
-use warren_core::broker::ids::{NodeId, QueueId};
+use warren_broker::ids::{NodeId, QueueId};
 
 use crate::base::inputs::ShardInput;
 use crate::cluster::queue_requests::{QueueHome, RequestBatch, Response, ResponseBatch};

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use warren_core::broker::codec;
-use warren_core::broker::ids::NodeId;
-use warren_core::broker::named::Failure;
+use warren_broker::codec;
+use warren_broker::ids::NodeId;
+use warren_broker::named::Failure;
 
 use crate::cluster::queue_requests::SessionId;
 
@@ -138,7 +138,7 @@ mod tests {
     fn the_format_is_unchanged() {
         warren_test_support::golden::check(
             "remote-session",
-            warren_core::broker::versions::supported(),
+            warren_broker::versions::supported(),
             Just(row(7, 9, 4, &[5, 8])),
             |row| mark(3, row),
             |bytes| {

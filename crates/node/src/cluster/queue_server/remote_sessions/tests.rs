@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use warren_core::broker::batch::{self, Batch, Message};
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::named::{Action, Failure, Request};
-use warren_core::broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCommand};
-use warren_core::broker::source::Source;
+use warren_broker::batch::{self, Batch, Message};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::ids::QueueId;
+use warren_broker::named::{Action, Failure, Request};
+use warren_broker::queue::{ConsumerSpec, Delivery, DeliveryEntry, QueueCommand};
+use warren_broker::source::Source;
 
 use super::{ROUND_BYTES_MAX, RemoteSessions, SessionTable};
 use crate::base::inputs::{ClientInput, ShardInput};

@@ -1,9 +1,9 @@
 //! Unsettled deliveries of a session's consumers. Both ends of a session keep them.
 
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::maps::Map;
-use warren_core::broker::queue::{ConsumerId, SeqRange};
-use warren_core::broker::seq_set::SeqSet;
+use warren_broker::ids::QueueId;
+use warren_broker::maps::Map;
+use warren_broker::queue::{ConsumerId, SeqRange};
+use warren_broker::seq_set::SeqSet;
 
 /// Sequence numbers by queue and consumer.
 #[derive(Debug, Default)]

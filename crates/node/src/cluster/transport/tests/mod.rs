@@ -416,7 +416,7 @@ async fn the_rejection_of_another_protocol_version_keeps_its_format() {
     socket.write_all(&hello).await.unwrap();
     let mut answer = Vec::new();
     timeout(TIMEOUT, socket.read_to_end(&mut answer)).await.unwrap().unwrap();
-    let revision = warren_core::broker::versions::REVISION.to_le_bytes();
+    let revision = warren_broker::versions::REVISION.to_le_bytes();
     assert_eq!(answer[4..15], [&b"WARREN"[..], &revision, b"\x01\x00\x00"].concat());
     let text = String::from_utf8_lossy(&answer[15..]);
     assert!(text.starts_with("incompatible protocol versions: 1 to 1 here, 77 on the other node"), "{text}");
@@ -424,7 +424,7 @@ async fn the_rejection_of_another_protocol_version_keeps_its_format() {
 
 #[tokio::test]
 async fn nodes_connect_if_they_are_at_most_one_release_apart() {
-    use warren_core::broker::versions::NEWEST;
+    use warren_broker::versions::NEWEST;
     let options = secret("a secret");
     let node = TestNode::start(2, 21, options.clone()).await;
     for (version, connects) in [(NEWEST, true), (NEWEST + 1, true), (NEWEST + 2, false)] {

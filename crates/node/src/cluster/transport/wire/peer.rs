@@ -1,8 +1,8 @@
 //! Encoding of messages between nodes.
 
 use bytes::Bytes;
-use warren_core::broker::codec::DecodeError;
-use warren_core::broker::queue::GetReply;
+use warren_broker::codec::DecodeError;
+use warren_broker::queue::GetReply;
 
 use super::reader::FrameReader;
 use super::requests::{decode_requests, encode_requests};

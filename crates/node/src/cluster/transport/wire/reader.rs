@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use warren_core::broker::codec::{self, DecodeError};
+use warren_broker::codec::{self, DecodeError};
 
 /// Lists up to this length are allocated at once.
 const SHORT_LIST: usize = 64;

@@ -1,8 +1,8 @@
 //! Encoding of queue requests.
 
-use warren_core::broker::batch::Batch;
-use warren_core::broker::codec::DecodeError;
-use warren_core::broker::queue::SeqRange;
+use warren_broker::batch::Batch;
+use warren_broker::codec::DecodeError;
+use warren_broker::queue::SeqRange;
 
 use super::reader::FrameReader;
 use super::writer::FrameBuffer;

@@ -1,8 +1,8 @@
 //! Encoding of responses to queue requests.
 
-use warren_core::broker::batch;
-use warren_core::broker::codec::DecodeError;
-use warren_core::broker::queue::{Delivery, DeliveryEntry, GetReply};
+use warren_broker::batch;
+use warren_broker::codec::DecodeError;
+use warren_broker::queue::{Delivery, DeliveryEntry, GetReply};
 
 use super::reader::FrameReader;
 use super::writer::FrameBuffer;

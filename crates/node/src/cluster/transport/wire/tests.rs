@@ -7,19 +7,19 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::Union;
 use proptest::test_runner::FileFailurePersistence;
-use warren_core::broker::arguments::{StreamConsumer, StreamStart};
-use warren_core::broker::batch::{Batch, Message};
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::codec::DecodeError;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::named::{self, Action, Failure};
-use warren_core::broker::queue::{
+use warren_broker::arguments::{StreamConsumer, StreamStart};
+use warren_broker::batch::{Batch, Message};
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::codec::DecodeError;
+use warren_broker::ids::QueueId;
+use warren_broker::named::{self, Action, Failure};
+use warren_broker::queue::{
     CommitKey, CommitPart, CommitSettlement, ConsumerSpec, Delivery, DeliveryEntry, ForwardedPart, GetReply,
     QueueCounts, TransactionId,
 };
-use warren_core::broker::source::Source;
-use warren_core::broker::undeliverable::ObjectName;
-use warren_core::protocol::translation::{Credit, RetainedQuery};
+use warren_broker::source::Source;
+use warren_broker::undeliverable::ObjectName;
+use warren_protocol::translation::{Credit, RetainedQuery};
 
 use super::*;
 use crate::base::commit::{Commit, CommitRefusal};
@@ -260,7 +260,7 @@ fn responses() -> impl Strategy<Value = Response> {
         let entries = bodies.iter().enumerate().map(|(number, _)| {
             let entry =
                 DeliveryEntry { seq: number as u64 + 7, offset, redelivered: number == 1, requeues: 3 };
-            let length = warren_core::broker::batch::summarize(&data[offset as usize..]).unwrap().length;
+            let length = warren_broker::batch::summarize(&data[offset as usize..]).unwrap().length;
             offset += u32::try_from(length).unwrap();
             entry
         });
@@ -426,7 +426,7 @@ fn a_delivery_contains_only_its_own_records() {
     let mut offsets = vec![0];
     for _ in &bodies {
         let at = *offsets.last().unwrap();
-        offsets.push(at + warren_core::broker::batch::summarize(&data[at..]).unwrap().length);
+        offsets.push(at + warren_broker::batch::summarize(&data[at..]).unwrap().length);
     }
     // Another consumer received the first and the third message.
     let entry = |number: usize| DeliveryEntry {
@@ -460,7 +460,7 @@ fn a_list_allocates_no_more_than_its_bytes_allow() {
         let mut claim = written(&mut frames, usize::MAX)[FRAME_HEADER_BYTES..].to_vec();
         // Lists that claim to have four billion elements but contain none.
         assert_eq!(claim.pop(), Some(0));
-        warren_core::broker::codec::put(&mut claim, &u32::MAX);
+        warren_broker::codec::put(&mut claim, &u32::MAX);
         assert_eq!(decode(&claim.into(), 0).map(|_| ()), Err(DecodeError::Malformed));
     }
 }
@@ -514,7 +514,7 @@ fn the_format_is_unchanged() {
     let short = messages().prop_filter("a short frame", |message| estimated_bytes(message) < 1000);
     warren_test_support::golden::check(
         "peer-frame",
-        warren_core::broker::versions::supported(),
+        warren_broker::versions::supported(),
         short,
         frame,
         |bytes| decode(&contents(bytes)[0], 0).ok()?,

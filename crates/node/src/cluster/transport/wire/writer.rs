@@ -4,7 +4,7 @@ use std::io::IoSlice;
 
 use bytes::Bytes;
 use serde::Serialize;
-use warren_core::broker::codec;
+use warren_broker::codec;
 
 use super::FRAME_HEADER_BYTES;
 

@@ -129,7 +129,7 @@ fn queues_with_many_dead_letters_take_turns() {
             panic!("{input:?}")
         };
         let mut records = &batch.records[..];
-        while let Some((message, length)) = warren_core::broker::batch::read(records) {
+        while let Some((message, length)) = warren_broker::batch::read(records) {
             lengths.push(message.body.len());
             records = &records[length..];
         }

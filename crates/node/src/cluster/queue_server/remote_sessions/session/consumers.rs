@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Context;
 
-use warren_core::broker::channel::unacked::Settlement;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::{CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange};
-use warren_core::debug_unreachable;
+use warren_broker::channel::unacked::Settlement;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::{CommitSettlement, ConsumerId, Delivery, GetReply, SeqRange};
 
 use super::{ShardRequest, ToShard};
 use crate::base::commit::Commit;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use warren_core::broker::channel::outgoing::PendingConfirms;
-use warren_core::broker::ids::QueueId;
-use warren_core::broker::queue::QueueCommand;
+use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::ids::QueueId;
+use warren_broker::queue::QueueCommand;
 
 use super::{RemoteSession, Report, ServerStatus, ShardRequest, ToShard};
 use crate::base::inputs::ShardInput;

@@ -14,11 +14,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use warren_core::broker::batch::Batch;
-use warren_core::broker::ids::{NodeId, QueueId};
-use warren_core::broker::queue::GetReply;
-use warren_core::broker::source::Source;
-use warren_core::debug_unreachable;
+use warren_broker::batch::Batch;
+use warren_broker::debug_unreachable;
+use warren_broker::ids::{NodeId, QueueId};
+use warren_broker::queue::GetReply;
+use warren_broker::source::Source;
 
 use self::consumers::SessionConsumers;
 use self::progress::SessionProgress;

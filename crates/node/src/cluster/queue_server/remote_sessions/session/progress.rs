@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use warren_core::broker::named::Failure;
+use warren_broker::named::Failure;
 
 use crate::cluster::queue_requests::SessionId;
 use crate::cluster::queue_server::remote_sessions::table::{BatchRanges, SessionRecord};
