@@ -254,7 +254,7 @@ SIMULATED=(--workspace --exclude warren --features warren-simulation/simulation)
 
 # Builds the test $1 for simulated machines, and prints the path of its program. Further arguments are for cargo.
 build_simulated() {
-    cargo test --locked "${SIMULATED[@]}" --config=profile.dev.package.warren-{node,simulation}.opt-level=2 --test "$@" \
+    cargo test --locked "${SIMULATED[@]}" --config=profile.dev.package.warren-{node,cluster,server,simulation}.opt-level=2 --test "$@" \
         --no-run --message-format json-render-diagnostics | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | tail -n 1
 }
 

@@ -1,7 +1,7 @@
 //! The program `warren`, an AMQP 0-9-1 message broker. It starts the node and the HTTP API, which are in `crates/`, and
 //! has the commands that talk to a running one. `ARCHITECTURE.md` shows how the crates fit together.
 //!
-//! - `server`: the process around a node: its settings, log and service manager
+//! - `process`: the process around a node: its settings, log and service manager
 //! - `cli`: the commands that use a node over HTTP
 
 #[expect(
@@ -9,7 +9,7 @@
     reason = "the commands are clients of a node: they read the clock and environment"
 )]
 mod cli;
-mod server;
+mod process;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -27,14 +27,14 @@ use warren_broker::versions;
 use warren_config::{Config, EffectiveConfig, PortProtocol};
 use warren_management as management;
 use warren_management::ProcessRequest;
-use warren_node::{
+use warren_server::{
     DEMO_DEFINITIONS, FileLimits, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
 
 use cli::{CliError, print_line, print_warning, rabbitmq, terminal};
-use server::reload::Reload;
-use server::settings::ServerArgs;
-use server::{check, load_definitions, logging, settings, systemd, temporary};
+use process::reload::Reload;
+use process::settings::ServerArgs;
+use process::{check, load_definitions, logging, settings, systemd, temporary};
 
 /// Text of `--version`: release, commit, target, build profile, compiler and formats.
 static VERSION_DETAILS: LazyLock<String> = LazyLock::new(|| {
@@ -270,7 +270,7 @@ async fn serve(
                     continue;
                 }
             },
-            () = node.stopped() => *restarts = warren_node::is_repair_due(&config.node.data_dir),
+            () = node.stopped() => *restarts = warren_server::is_repair_due(&config.node.data_dir),
             _ = hangup.recv() => {
                 if is_demo {
                     // The terminal of a temporary broker was closed, and such a broker has no configuration to reload.

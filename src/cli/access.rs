@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use ureq::tls::{Certificate, PemItem, parse_pem};
 use warren_config::Config;
-use warren_node::control_socket_path;
+use warren_server::control_socket_path;
 
 use super::contexts::Context;
 use super::error::CliError;
@@ -17,7 +17,7 @@ use super::http::{ApiClient, encode_segment};
 use super::login::{self, Source};
 use super::rabbitmq;
 use super::terminal::print_question;
-use crate::server::settings;
+use crate::process::settings;
 
 const PACKAGED_CONFIG: &str = "/etc/warren/warren.toml";
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use warren_node::{ClusterStatus, join_cluster};
+use warren_server::{ClusterStatus, join_cluster};
 
 use super::access::{Access, Output};
 use super::cluster_table::status_lines;

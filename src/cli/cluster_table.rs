@@ -1,6 +1,6 @@
 //! The output of `warren cluster status` as text.
 
-use warren_node::{ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview};
+use warren_server::{ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview};
 
 use super::access::Output;
 use super::output::text_table;

@@ -6,8 +6,8 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 use warren_broker::arguments::{SETTINGS, Setting};
 use warren_management::definitions::Boundary;
-use warren_node::rabbitmq_hash;
 use warren_protocol::uri::HIDDEN_PASSWORD;
+use warren_server::rabbitmq_hash;
 
 use super::access::{Access, Output};
 use super::error::CliError;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use serde_json::{Map, Value};
 use warren_broker::readable::count;
-use warren_node::statistics::FailureReason;
+use warren_server::statistics::FailureReason;
 
 use super::access::{Access, Output, VhostAccess};
 use super::declare::argument;

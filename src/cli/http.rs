@@ -47,7 +47,7 @@ impl ApiClient {
 
     /// Returns a client whose requests fail after `timeout`.
     pub(crate) fn with_timeout(target: Target, timeout: Duration) -> Self {
-        warren_node::install_crypto_provider();
+        warren_server::install_crypto_provider();
         // A redirect would let the server choose where a request goes.
         let config = Agent::config_builder().http_status_as_error(false).max_redirects(0);
         let mut config = config.timeout_global(Some(timeout));

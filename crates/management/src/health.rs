@@ -5,7 +5,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::routing::get;
 use tokio::runtime::Handle;
-use warren_node::{Control, HttpListener};
+use warren_server::{Control, HttpListener};
 
 use super::http::{ApiError, HttpServer};
 

@@ -1,5 +1,5 @@
 //! The HTTP API, metrics and web UI, with the paths, fields and status codes of RabbitMQ. They use the node
-//! only through [`warren_node::Control`].
+//! only through [`warren_server::Control`].
 //!
 //! - `http`: server, authentication, responses, errors, and lists with pages
 //! - `router`: all paths; `audit`: logs changes with the user's name
@@ -26,8 +26,8 @@ use axum::Router;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use warren_config::{Config, EffectiveConfig};
-use warren_node::{Control, FileLimits, HttpListener};
 pub use warren_protocol::json;
+use warren_server::{Control, FileLimits, HttpListener};
 
 pub use health::start_unavailable;
 pub use http::HttpServer;

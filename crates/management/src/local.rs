@@ -7,7 +7,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use tokio::sync::{mpsc, oneshot};
 use warren_config::Overlay;
-use warren_node::ControlError;
+use warren_server::ControlError;
 
 use crate::definitions::parameters_with_passwords;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, reply};

@@ -1,4 +1,5 @@
-//! A running node: drives the state machines of `broker` and `protocol` with tasks, sockets, a clock and a disk.
+//! The way of a message through one node: drives the state machines of `warren_broker` and `warren_protocol` with tasks,
+//! sockets, a clock and a disk. It contains no code of a cluster; a queue on another node is only another mailbox.
 //!
 //! The folders are floors. Each uses only those above it in this list, which `crates/tidy` enforces:
 //!
@@ -6,88 +7,10 @@
 //! |---|---|---|
 //! | `base` | time, mailboxes and their inputs, the topology, limits, counters and events | `Shared` |
 //! | `queues` | the tasks that own queues, transactions, the threads of the cold store | |
-//! | `cluster` | connects several nodes to one broker | `Cluster` |
-//! | `metadata` | declarations of exchanges, queues, users and other objects | |
-//! | `maintenance` | background tasks: checkpoints, scrubbing, alarms | |
 //! | `clients` | connections of clients, and their logins | `Clients` |
-//! | `shovels` | tasks that move messages between brokers | `Shovels` |
-//! | `admin` | statistics, logs, message jobs, and the interface for the HTTP API | `Admin` |
-//! | `demo` | the shop of `warren demo` | |
-//! | `start` | recovers, starts and stops a node | |
 //!
-//! `start` creates the handles, and gives each task those that it uses. Where a floor needs something of a later one, it
-//! sends an input to a mailbox, or calls a function that `start` has given it.
+//! `warren_cluster` builds on the first two floors, and `warren_server` starts the tasks of both crates.
 
-mod admin;
-mod base;
-mod clients;
-mod cluster;
-mod demo;
-mod maintenance;
-mod metadata;
-mod queues;
-mod shovels;
-mod start;
-
-use warren_platform::sync::lock;
-
-pub use admin::control::{
-    ClusterAdmin, ClusterCommand, Control, ControlError, NO_CONNECTION, NewPassword, QueueSpec,
-};
-pub use admin::control::{
-    ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,
-};
-pub use admin::findings::{
-    Finding, FindingKind, FindingObject, ObjectType, Severity, Waiting, WaitingClient,
-};
-pub use admin::logging::log_lines::{LineWriter, LogLines};
-pub use admin::logging::{
-    ClientLineLimit, LogFilter, LogOutput, Logging, OutputLine, RecentLine, TextFields,
-};
-pub use admin::messages::backup::BackupSource;
-pub use admin::messages::backup::begin::{BackupPlan, PlannedSource};
-pub use admin::messages::backup::file as backup_file;
-pub use admin::messages::backup::requests::{BackupId, ReadPosition};
-pub use admin::messages::backup::saved_message::{SAVED_BYTES_MAX, SavedMessage};
-pub use admin::messages::backup::selection::BackupSelection;
-pub use admin::messages::filter::MessageFilter;
-pub use admin::messages::found_message::FoundMessage;
-pub use admin::messages::handle::{
-    Backups, FetchedMessage, GET_BYTES_MAX, Messages, Publication, RestoreOutcome, VhostSearchResult,
-};
-pub use admin::messages::requests::{
-    JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,
-    TransferDestination,
-};
-pub use admin::messages::undeliverable::UndeliverableGroup;
-pub use admin::testing::{AdvanceError, TestAlarm, TestControl};
-pub use base::connections::slots::ConnectionSlot;
-pub use base::events::taps::{TapSpec, Tapped, TappedMessage};
-pub use base::patience::OUTDATED;
-pub use base::resources::machine::{FileLimits, memory_bytes};
-pub use base::statistics;
-pub use base::tls::{
-    ExpiringCertificate, PeerCertificate, ReloadOutcome, Tls, TlsSession, expiring_certificates,
-    install_crypto_provider,
-};
-pub use clients::auth::{HashingAlgorithm, LoginThrottle, StoredHash};
-pub use clients::auth::{
-    Identity, LoginAttempts, LoginError, LoginProtocol, LoginSource, ObjectKind, Place, Requester,
-    rabbitmq_hash,
-};
-pub use clients::bound_socket::ListenError;
-pub use clients::control_socket::control_socket_path;
-pub use clients::http_listeners::{HttpClient, HttpConnection, HttpListener, HttpListeners, HttpStream};
-pub use clients::proxy::read as read_proxy_header;
-pub use clients::websocket;
-pub use cluster::decode_peer_bytes;
-pub use cluster::manager::cluster_status::{
-    ClusterStatus, GroupMember, GroupOverview, NodeStatus, QueueOverview,
-};
-pub use cluster::manager::join_command::join_cluster;
-pub use cluster::repair::is_repair_due;
-pub use cluster::upgrade::NodeVersions;
-pub use demo::{DEMO_DEFINITIONS, start_demo_traffic};
-pub use shovels::status::{ShovelState, ShovelStatus};
-pub use start::recover::{Loss, SalvageReport};
-pub use start::{CheckResult, Node, StartError, check_directory};
+pub mod base;
+pub mod clients;
+pub mod queues;

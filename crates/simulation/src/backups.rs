@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::sleep;
-use warren_node::SavedMessage;
+use warren_server::SavedMessage;
 
 use crate::codec::{Encoder, table};
 use crate::dialogues::{ACK, Client, Failure, Outcome};

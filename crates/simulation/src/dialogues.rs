@@ -90,7 +90,7 @@ async fn exclusive_queue(name: &str, node: NodeId, other: NodeId) -> Outcome {
 
 /// A right that is revoked through one node ends on an open channel of another (behaviour 236).
 async fn permissions(user: &str, node: NodeId, other: NodeId) -> Outcome {
-    let hash = warren_node::rabbitmq_hash(USER).unwrap();
+    let hash = warren_server::rabbitmq_hash(USER).unwrap();
     put(other, format!("users/{user}"), json!({"password_hash": hash, "tags": ""})).await?;
     let allow = |write| {
         put(other, format!("permissions/%2F/{user}"), json!({"configure": "", "write": write, "read": ""}))

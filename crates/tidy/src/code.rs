@@ -9,23 +9,19 @@ use crate::files::{
     all_rust_files, assert_none, entries, has_word, name, read, root, rust_files, source_files,
 };
 
-/// The layers in their order. Each may use only itself and those before it.
-const LAYERS: [&str; 7] = [
-    "crates/protocol/src",
-    "crates/broker/src",
-    "crates/storage",
-    "crates/replication",
-    "crates/config/src",
-    "crates/node/src",
-    "crates/management/src",
+/// The crates that are layers, in their order. Each may use only those before it.
+const LAYERS: [&str; 9] =
+    ["protocol", "broker", "storage", "replication", "config", "node", "cluster", "server", "management"];
+
+/// The modules of a crate in their order. Each may use only itself and those before it. `*` stands for all others.
+const FLOORS: [(&str, &[&str]); 3] = [
+    ("node", &["base", "queues", "clients"]),
+    ("cluster", &["*", "metadata", "maintenance"]),
+    ("server", &["shovels", "admin", "demo", "start"]),
 ];
 
-/// The folders of `crates/node/src` in their order. Each may use only itself and those before it.
-const FLOORS: [&str; 10] =
-    ["base", "queues", "cluster", "metadata", "maintenance", "clients", "shovels", "admin", "demo", "start"];
-
 /// Layers without side effects: the same inputs give the same results, so that simulations can be repeated.
-const PURE_LAYERS: [&str; 3] = [LAYERS[0], LAYERS[1], LAYERS[3]];
+const PURE_LAYERS: [&str; 3] = ["crates/protocol/src", "crates/broker/src", "crates/replication"];
 
 /// These have no side effects either, and use only the first layer.
 const TRANSLATORS: [&str; 3] = ["crates/amqp10", "crates/mqtt", "crates/stomp"];
@@ -43,16 +39,16 @@ const SPREAD_TYPES: &[(&str, &str, usize)] = &[
     ("ColdStore", "crates/storage/src/cold/mod.rs", 5),
     ("Connection", "crates/protocol/src/connection/mod.rs", 4),
     ("Context", "crates/node/src/clients/connection/context.rs", 9),
-    ("Control", "crates/node/src/admin/control/mod.rs", 7),
+    ("Control", "crates/server/src/admin/control/mod.rs", 7),
     ("ExchangeEntry", "crates/broker/src/topology/exchanges.rs", 4),
     ("Group", "crates/replication/src/group.rs", 7),
-    ("GroupTask", "crates/node/src/cluster/groups/mod.rs", 6),
-    ("Manager", "crates/node/src/cluster/manager/mod.rs", 7),
+    ("GroupTask", "crates/cluster/src/groups/mod.rs", 6),
+    ("Manager", "crates/cluster/src/manager/mod.rs", 7),
     ("MessageStates", "crates/broker/src/queue/states/mod.rs", 8),
-    ("Messages", "crates/node/src/admin/messages/handle/mod.rs", 4),
-    ("MetadataGroup", "crates/node/src/metadata/group.rs", 4),
+    ("Messages", "crates/server/src/admin/messages/handle/mod.rs", 4),
+    ("MetadataGroup", "crates/cluster/src/metadata/group.rs", 4),
     ("Publisher", "crates/node/src/clients/connection/publisher/mod.rs", 9),
-    ("QueueClient", "crates/node/src/cluster/queue_client/mod.rs", 4),
+    ("QueueClient", "crates/cluster/src/queue_client/mod.rs", 4),
     ("QueueEntry", "crates/broker/src/topology/queues.rs", 6),
     ("Segment", "crates/broker/src/queue/store/segment.rs", 4),
     ("Session", "crates/node/src/clients/connection/session.rs", 11),
@@ -86,35 +82,36 @@ const STORE_VALUES: [&str; 13] = [
     "StoredReader",
 ];
 
-/// Cargo keeps the order of crates, as long as none names a later one. The first two layers share a crate.
 #[test]
-fn layers_use_only_themselves_and_those_before_them() {
-    let uses_broker = |file: &PathBuf| layers_named(&read(file), depth(file)).contains(&"broker");
-    let files = rust_files(LAYERS[0]).into_iter().filter(uses_broker);
-    let mut problems: Vec<_> = files.map(|file| format!("{} uses broker", file.display())).collect();
-    let translators =
-        TRANSLATORS.into_iter().flat_map(rust_files).filter(|file| read(file).contains("warren_broker"));
-    problems.extend(translators.map(|file| format!("{} uses broker", file.display())));
-    let crates = LAYERS.map(|layer| layer.split('/').nth(1).unwrap());
-    for (rank, own) in crates.iter().enumerate().skip(1) {
-        let manifest = read(&root().join(format!("crates/{own}/Cargo.toml")));
-        let later = crates[rank + 1..].iter().filter(|later| has_word(&manifest, &format!("warren-{later}")));
-        problems.extend(later.map(|later| format!("crates/{own} depends on crates/{later}")));
+fn layers_depend_only_on_those_before_them() {
+    let translators = TRANSLATORS.map(|folder| (folder.to_owned(), 0));
+    let layers = LAYERS.iter().enumerate().map(|(rank, layer)| (format!("crates/{layer}"), rank));
+    let mut problems = Vec::new();
+    for (folder, rank) in layers.chain(translators) {
+        let manifest = read(&root().join(&folder).join("Cargo.toml"));
+        let later = LAYERS[rank + 1..].iter().filter(|later| has_word(&manifest, &format!("warren-{later}")));
+        problems.extend(later.map(|later| format!("{folder} depends on crates/{later}")));
     }
     assert_none(&problems);
 }
 
 #[test]
-fn floors_of_the_node_use_only_themselves_and_those_before_them() {
-    let is_known = |path: &PathBuf| FLOORS.contains(&name(path)) || name(path) == "lib.rs";
-    let unknown = entries("crates/node/src").into_iter().filter(|path| !is_known(path));
-    let mut problems: Vec<_> = unknown.map(|path| format!("{} is no floor", path.display())).collect();
-    for (rank, floor) in FLOORS.iter().enumerate() {
-        for file in rust_files(&format!("crates/node/src/{floor}")) {
-            // The exports of the crate are for other layers only.
+fn floors_use_only_themselves_and_those_before_them() {
+    let mut problems = Vec::new();
+    for (layer, floors) in FLOORS {
+        let position = |module: &str| floors.iter().position(|floor| *floor == module);
+        let rank_of = |module: &str| position(module).or_else(|| position("*"));
+        let folder = format!("crates/{layer}/src");
+        for file in rust_files(&folder).into_iter().filter(|file| name(file) != "lib.rs") {
+            let module = identifier(file.strip_prefix(root().join(&folder)).unwrap().to_str().unwrap());
+            let Some(rank) = rank_of(module) else {
+                problems.push(format!("{} is on no floor", file.display()));
+                continue;
+            };
+            // A name that is on no floor is an export of the crate, and those are only for the layers above.
             let text = without_comments(&read(&file));
             let used = layers_named(&text, depth(&file));
-            let above = used.iter().filter(|used| !FLOORS[..=rank].contains(used) && **used != "lock");
+            let above = used.iter().filter(|used| rank_of(used).is_none_or(|other| other > rank));
             problems.extend(above.map(|used| format!("{} uses {used}", file.display())));
         }
     }
@@ -124,7 +121,7 @@ fn floors_of_the_node_use_only_themselves_and_those_before_them() {
 #[test]
 fn src_has_only_the_program() {
     let unknown =
-        entries("src").into_iter().filter(|path| !["main.rs", "cli", "server"].contains(&name(path)));
+        entries("src").into_iter().filter(|path| !["main.rs", "cli", "process"].contains(&name(path)));
     assert_none(&unknown.map(|path| path.display().to_string()).collect::<Vec<_>>());
 }
 
@@ -141,7 +138,7 @@ fn pure_layers_have_no_side_effects() {
 
 /// One direct call would make the simulation unrepeatable, or let it touch the real machine.
 #[test]
-fn the_node_reaches_its_machine_only_through_one_crate() {
+fn a_node_reaches_its_machine_only_through_the_platform() {
     const DIRECT: [&str; 8] = [
         "std::fs",
         "fs::{",
@@ -168,7 +165,8 @@ fn the_node_reaches_its_machine_only_through_one_crate() {
         "tests",
     ];
     let mut problems = Vec::new();
-    for file in [LAYERS[2], LAYERS[5], LAYERS[6]].iter().flat_map(|layer| rust_files(layer)) {
+    let layers = ["storage", "node", "cluster", "server", "management"];
+    for file in layers.iter().flat_map(|layer| rust_files(&format!("crates/{layer}"))) {
         let path = file.strip_prefix(root()).unwrap().display().to_string();
         let text = read(&file);
         let code = without_comments(text.split("\nmod tests {").next().unwrap());
@@ -240,7 +238,7 @@ fn program_lines(exempt: &[&str]) -> Vec<(String, String)> {
 #[test]
 fn all_output_passes_the_writer_that_escapes() {
     const DIRECT: [&str; 6] = ["stdout()", "stderr()", "print!", "println!", "eprint!", "eprintln!"];
-    let lines = program_lines(&["src/cli/terminal.rs", "src/server/logging.rs"]);
+    let lines = program_lines(&["src/cli/terminal.rs", "src/process/logging.rs"]);
     let direct = lines.iter().filter(|(_, line)| DIRECT.iter().any(|call| has_word(line, call)));
     let problem = |(path, line): &(String, String)| format!("{path}: use src/cli/terminal.rs: {line}");
     assert_none(&direct.map(problem).collect::<Vec<_>>());
@@ -365,13 +363,10 @@ fn every_file_begins_with_documentation() {
 }
 
 #[test]
-fn the_code_map_contains_every_layer_and_crate() {
+fn the_code_map_contains_every_crate() {
     let map = read(&root().join("ARCHITECTURE.md"));
     let folders = entries("crates").into_iter().map(|path| format!("crates/{}", name(&path)));
-    let missing: Vec<_> = folders
-        .chain(LAYERS[..2].iter().map(ToString::to_string))
-        .filter(|folder| !map.contains(&format!("`{folder}")))
-        .collect();
+    let missing: Vec<_> = folders.filter(|folder| !map.contains(&format!("`{folder}"))).collect();
     assert_none(&missing);
 }
 
@@ -572,7 +567,7 @@ fn identifier(text: &str) -> &str {
     &text[..end]
 }
 
-/// Returns the number of `super` from the file's module to the crate; 1 for `crates/broker/src/lib.rs`.
+/// Returns the number of `super` from the file's module to the crate; 1 for `crates/node/src/base/mod.rs`.
 fn depth(file: &Path) -> usize {
     let inside = file.iter().rev().take_while(|part| *part != "src").count();
     if file.ends_with("mod.rs") { inside - 1 } else { inside }

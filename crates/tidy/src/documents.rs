@@ -12,6 +12,8 @@ fn paths_in_documents_exist() {
     let folders = [
         "scripts/",
         "config/",
+        "deploy/",
+        "testkits/",
         "docs/",
         "examples/",
         "amqp-tests/",

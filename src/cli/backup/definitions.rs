@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use warren_broker::shovel::Component;
-use warren_node::BackupSource;
+use warren_server::BackupSource;
 
 use super::Selection;
 use crate::cli::output::items;

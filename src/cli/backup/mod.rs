@@ -16,7 +16,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
 use warren_broker::policy::Pattern;
-use warren_node::{BackupSource, MessageSource, QueueName};
+use warren_server::{BackupSource, MessageSource, QueueName};
 
 pub(super) use restore::{Restore, restore};
 pub(super) use save::{Backup, backup};

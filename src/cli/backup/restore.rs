@@ -18,8 +18,8 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use warren_management::definitions::Boundary;
-use warren_node::backup_file::{Block, Contents, FileReader};
-use warren_node::{BackupSource, MessageSource, QueueName, RestoreOutcome, SavedMessage};
+use warren_server::backup_file::{Block, Contents, FileReader};
+use warren_server::{BackupSource, MessageSource, QueueName, RestoreOutcome, SavedMessage};
 
 use super::progress::ProgressBar;
 use super::{Selection, definitions, now_unix_ms, parse_response, queue_path, row_of};

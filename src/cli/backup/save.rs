@@ -10,8 +10,8 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use warren_broker::policy::Pattern;
-use warren_node::backup_file::{Contents, FileWriter};
-use warren_node::{BackupId, PlannedSource, QueueName, SavedMessage};
+use warren_server::backup_file::{Contents, FileWriter};
+use warren_server::{BackupId, PlannedSource, QueueName, SavedMessage};
 
 use super::progress::ProgressBar;
 use super::{PAGES_PATH, Selection, call_within, definitions, now_unix_ms, parse_response, row_of};

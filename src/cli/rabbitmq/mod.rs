@@ -35,11 +35,11 @@ use std::path::{Path, PathBuf};
 
 use tokio::task::JoinHandle;
 use warren_config::{Config, LogFormat, Overlay};
-use warren_node::Control;
+use warren_server::Control;
 
 use super::error::CliError;
 use super::output::print_progress;
-use crate::server::settings::{self, ServerArgs};
+use crate::process::settings::{self, ServerArgs};
 use conf::Entries;
 use data_dir::DataDir;
 use sources::Sources;

@@ -7,7 +7,7 @@ use super::conf::{Entries, read_text};
 use super::env_file::{self, EnvFile};
 use super::{data_dir, erlang_settings, expected_files, node_name, plugins};
 use crate::cli::access::variable;
-use crate::server::load_definitions::files_in;
+use crate::process::load_definitions::files_in;
 
 /// Variables that stand for one key. Those for TLS are from images before RabbitMQ 3.9; Testcontainers sets them.
 const VARIABLES: [(&str, &str); 12] = [

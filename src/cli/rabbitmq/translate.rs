@@ -178,7 +178,7 @@ impl Translator {
     /// relative ones are shares of the memory.
     fn resources(&mut self) -> Result<(), String> {
         let assumed = self.entries.take(ASSUMED_MEMORY)?;
-        let memory_bytes = assumed.as_ref().map(size_bytes).transpose()?.or_else(warren_node::memory_bytes);
+        let memory_bytes = assumed.as_ref().map(size_bytes).transpose()?.or_else(warren_server::memory_bytes);
         // A watermark of 0 blocks all publishers in RabbitMQ, but selects the default in Warren.
         for (from, key, bytes_min) in [
             ("vm_memory_high_watermark", "memory.limit_bytes", 1),

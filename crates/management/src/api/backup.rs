@@ -8,7 +8,7 @@ use axum::routing::{post, put};
 use hyper::header::CONTENT_TYPE;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use warren_node::{
+use warren_server::{
     BackupId, BackupSelection, BackupSource, ControlError, QueueName, RestoreOutcome, SAVED_BYTES_MAX,
 };
 

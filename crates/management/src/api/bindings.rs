@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use warren_broker::topology::{BindingEntry, Command, Destination};
-use warren_node::{Control, NO_CONNECTION};
+use warren_server::{Control, NO_CONNECTION};
 
 use super::common::{Object, Table, exchange_name, percent_encode};
 use super::rights::Rights;

@@ -6,8 +6,8 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
-use warren_node::ConnectionInfo;
-use warren_node::statistics::{ChannelStats, ConnectionDetails, HistoryOf};
+use warren_server::ConnectionInfo;
+use warren_server::statistics::{ChannelStats, ConnectionDetails, HistoryOf};
 
 use super::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, Object};
 use super::connections;

@@ -4,7 +4,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::routing::{get, post};
 use serde_json::json;
-use warren_node::ClusterCommand;
+use warren_server::ClusterCommand;
 
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
 

@@ -5,7 +5,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
-use warren_node::statistics::ConnectionDetails;
+use warren_server::statistics::ConnectionDetails;
 
 use crate::http::{ApiError, Body};
 use crate::json::table_to_json;

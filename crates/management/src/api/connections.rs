@@ -8,9 +8,9 @@ use axum::routing::get;
 use hyper::{HeaderMap, StatusCode};
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use warren_node::ConnectionInfo;
-use warren_node::statistics::{ClientProtocol, ConnectionDetails, HistoryOf, TlsDetails};
 use warren_protocol::translation::LinkRole;
+use warren_server::ConnectionInfo;
+use warren_server::statistics::{ClientProtocol, ConnectionDetails, HistoryOf, TlsDetails};
 
 use super::channels::channel_rows;
 use super::common::{GarbageCollection, NULL, Object, Table};

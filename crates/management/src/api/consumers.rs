@@ -4,7 +4,7 @@ use axum::Router;
 use axum::routing::get;
 use serde::{Serialize, Serializer};
 use warren_broker::arguments::{PARTITION_INDEX, integer};
-use warren_node::ConsumerInfo;
+use warren_server::ConsumerInfo;
 
 use super::common::{Object, Table};
 use crate::http::{Api, ApiResult, ListQuery, ListScope};

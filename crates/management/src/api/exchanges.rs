@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use warren_broker::exit::MessageFlow;
 use warren_broker::queue::{Operation, OperationResult};
 use warren_broker::topology::{Command, ExchangeEntry};
-use warren_node::statistics::{ExchangeStats, HistoryOf};
-use warren_node::{Control, MessageSource, QueueName};
+use warren_server::statistics::{ExchangeStats, HistoryOf};
+use warren_server::{Control, MessageSource, QueueName};
 
 use super::common::{EMPTY_LIST, Object, Table, exchange_name};
 use super::numbers::{Histories, Rate, reply_with_histories, rounded};

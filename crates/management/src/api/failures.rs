@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::routing::get;
 use serde_json::{Value, json};
-use warren_node::statistics::{FailingClient, FailureEntry};
+use warren_server::statistics::{FailingClient, FailureEntry};
 
 use crate::http::{Api, ApiResult, Caller, ListQuery, ListScope};
 

@@ -6,7 +6,7 @@ use axum::routing::{delete, get};
 use serde_json::{Value, json};
 use warren_broker::shovel::ShovelId;
 use warren_broker::shovel::federation::{Link, LinkKind};
-use warren_node::{ShovelState, ShovelStatus};
+use warren_server::{ShovelState, ShovelStatus};
 
 use super::numbers::time_text;
 use crate::http::{Api, ApiError, ApiResult, ListQuery, ListScope, Policymaker, reply};

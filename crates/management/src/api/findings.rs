@@ -4,7 +4,7 @@ use axum::Router;
 use axum::routing::get;
 use serde_json::{Value, json};
 use warren_broker::undeliverable::SourceKind;
-use warren_node::{Finding, FindingKind, ObjectType, Place};
+use warren_server::{Finding, FindingKind, ObjectType, Place};
 
 use crate::http::{Api, ApiResult, Caller, ListQuery, ListScope};
 

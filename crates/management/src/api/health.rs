@@ -8,9 +8,9 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use warren_broker::arguments::describe_object;
 use warren_broker::channel::unacked::Settlement;
-use warren_node::statistics::{NodeStats, StoppedPart};
-use warren_node::{Control, GroupOverview, Publication, QueueOverview, QueueSpec, expiring_certificates};
 use warren_protocol::properties::Properties;
+use warren_server::statistics::{NodeStats, StoppedPart};
+use warren_server::{Control, GroupOverview, Publication, QueueOverview, QueueSpec, expiring_certificates};
 
 use super::nodes;
 use super::rights::Rights;

@@ -5,7 +5,7 @@ use axum::extract::Path;
 use axum::routing::{get, put};
 use serde_json::{Map, Value, json};
 use warren_broker::topology::{Command, User, UserLimits, VhostLimits};
-use warren_node::Control;
+use warren_server::Control;
 
 use super::common::erlang_term;
 use super::policies::invalid;

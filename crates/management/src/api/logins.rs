@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use warren_node::{LoginAttempts, LoginProtocol};
+use warren_server::{LoginAttempts, LoginProtocol};
 
 use crate::http::{Administrator, Api, ApiError, ApiResult, Caller, Monitoring, Peer, reply};
 

@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
 use serde_json::json;
-use warren_node::Logging;
+use warren_server::Logging;
 
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, Monitoring, Parameters, reply};
 

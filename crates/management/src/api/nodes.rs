@@ -5,9 +5,9 @@ use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::{Map, Value, json};
-use warren_node::Control;
-use warren_node::statistics::{HistoryOf, NodeStats};
 use warren_protocol::negotiation::COMPATIBLE_VERSION;
+use warren_server::Control;
+use warren_server::statistics::{HistoryOf, NodeStats};
 
 use super::numbers::{Histories, node_spans};
 use super::overview::{churn, contexts, exchange_types, with_rates};

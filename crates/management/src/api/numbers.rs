@@ -5,8 +5,8 @@ use serde::{Serialize, Serializer};
 use time::UtcDateTime;
 use warren_broker::counts::MessageCounts;
 use warren_broker::exit::{Exit, MessageFlow};
-use warren_node::Control;
-use warren_node::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
+use warren_server::Control;
+use warren_server::statistics::{HistoryOf, MetricDetails, Sample, Span, Spans};
 
 use super::common::Object;
 use crate::http::{ApiResult, List, ListQuery, Parameters};

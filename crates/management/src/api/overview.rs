@@ -9,9 +9,9 @@ use axum::routing::get;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use warren_broker::counts::MessageCounts;
-use warren_node::Control;
-use warren_node::statistics::{Churn, HistoryOf, NodeStats, QueueTotals};
 use warren_protocol::negotiation::COMPATIBLE_VERSION;
+use warren_server::Control;
+use warren_server::statistics::{Churn, HistoryOf, NodeStats, QueueTotals};
 
 use super::common::Object;
 use super::connections;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use warren_broker::policy::PolicyScope;
 use warren_broker::shovel;
 use warren_broker::topology::{CLUSTER_NAME, Command, VhostLimits};
-use warren_node::Control;
+use warren_server::Control;
 
 use super::limits::parse_vhost_limits;
 use super::policies::{self, invalid, validation_error};

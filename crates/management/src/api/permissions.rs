@@ -8,7 +8,7 @@ use serde_json::json;
 use warren_broker::policy::Pattern;
 use warren_broker::rights::{PermissionSpec, TopicPermissionSpec, VhostRights};
 use warren_broker::topology::{Command, Topology};
-use warren_node::Control;
+use warren_server::Control;
 
 use crate::http::{Administrator, Api, ApiError, ApiResult, Body, Caller, ListQuery, ObjectPath, reply};
 

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use warren_broker::policy::{ObjectKind, Policy, PolicyPreview, PolicyScope, PolicySpec};
 use warren_broker::topology::Command;
-use warren_node::{Control, ControlError};
+use warren_server::{Control, ControlError};
 
 use super::common::{Object, Table, erlang_term};
 use crate::http::{

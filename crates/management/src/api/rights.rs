@@ -4,7 +4,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_broker::arguments::CHECK_QUEUE;
 use warren_broker::rights::Right;
 use warren_broker::topology::{Destination, without_line_breaks};
-use warren_node::{Control, ObjectKind, Place};
+use warren_server::{Control, ObjectKind, Place};
 
 use crate::http::{ApiError, Caller};
 

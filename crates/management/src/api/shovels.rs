@@ -7,7 +7,7 @@ use axum::extract::Path;
 use axum::routing::{delete, get};
 use serde_json::{Value, json};
 use warren_broker::shovel::{Component, Shovel};
-use warren_node::{Control, ShovelState, ShovelStatus};
+use warren_server::{Control, ShovelState, ShovelStatus};
 
 use super::numbers::time_text;
 use crate::http::{Api, ApiError, ApiResult, Caller, ListQuery, ListScope, ObjectPath, Policymaker, reply};

@@ -7,7 +7,7 @@ use axum::routing::{post, put};
 use axum::{Extension, Router};
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use warren_node::{AdvanceError, ClusterCommand, Control, TestAlarm, TestControl};
+use warren_server::{AdvanceError, ClusterCommand, Control, TestAlarm, TestControl};
 
 use super::numbers::time_text;
 use crate::definitions::{self, Mode};

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use warren_broker::topology::{Command, User};
-use warren_node::{Control, NewPassword, StoredHash, rabbitmq_hash};
+use warren_server::{Control, NewPassword, StoredHash, rabbitmq_hash};
 
 use super::common::read_tags;
 use super::limits::limits_object;

@@ -9,8 +9,8 @@ use axum::routing::{get, post};
 use serde::Serialize;
 use warren_broker::rights::PermissionSpec;
 use warren_broker::topology::{Command, VhostSettings};
-use warren_node::statistics::{HistoryOf, QueueTotals, VhostStats};
-use warren_node::{Control, ControlError};
+use warren_server::statistics::{HistoryOf, QueueTotals, VhostStats};
+use warren_server::{Control, ControlError};
 
 use super::common::{Object, read_tags, split_tags};
 use super::numbers::{Histories, MessageStats, reply_with_histories, rounded};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tokio::task::JoinHandle;
-use warren_node::{Control, ControlError};
 use warren_platform::task;
+use warren_server::{Control, ControlError};
 
 use super::import::{Target, apply_concurrently, apply_on_node, import_to, report_step};
 use super::report::{ImportReport, ReportedObject};

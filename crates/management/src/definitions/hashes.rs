@@ -6,7 +6,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use warren_node::{HashingAlgorithm, StoredHash};
+use warren_server::{HashingAlgorithm, StoredHash};
 
 const DEFAULT_ALGORITHM: HashingAlgorithm = HashingAlgorithm::Sha256;
 /// Files before 3.6 do not name the algorithm; it is always this one.

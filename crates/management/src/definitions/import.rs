@@ -7,9 +7,9 @@ use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 use warren_broker::ids::MailboxLayout;
 use warren_broker::topology::{Command, Topology};
-use warren_node::{Control, ControlError};
 use warren_platform::task;
 use warren_protocol::error::Cause;
+use warren_server::{Control, ControlError};
 
 use super::at_start::StartImport;
 use super::boundary::{Boundary, BoundaryCheck};

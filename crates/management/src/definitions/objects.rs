@@ -5,7 +5,7 @@ use serde_json::Value;
 use warren_broker::arguments::OFFSET_MAX;
 use warren_broker::arguments::QueueType;
 use warren_broker::topology::{Command, Destination};
-use warren_node::NO_CONNECTION;
+use warren_server::NO_CONNECTION;
 
 use super::fields::Fields;
 use super::step::{Context, ImportStep};

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::AUTHORIZATION;
 use hyper::http::request::Parts;
-use warren_node::{ConnectionSlot, Control, Identity, LoginError};
+use warren_server::{ConnectionSlot, Control, Identity, LoginError};
 
 use super::error::ApiError;
 use super::{Api, CallerCell, Peer, UserSlots};

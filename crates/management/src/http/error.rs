@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use hyper::header::{HeaderValue, WWW_AUTHENTICATE};
 use serde::Serialize;
 use serde_json::Value;
-use warren_node::ControlError;
+use warren_server::ControlError;
 
 use super::reply;
 

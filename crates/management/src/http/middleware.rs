@@ -12,7 +12,7 @@ use hyper::header::{self, AUTHORIZATION, CACHE_CONTROL, HeaderValue, ORIGIN, VAR
 use hyper::service::Service;
 use hyper::{Method, Request, StatusCode, Uri};
 use hyper_util::service::TowerToHyperService;
-use warren_node::{Control, OUTDATED};
+use warren_server::{Control, OUTDATED};
 
 use super::error::ApiError;
 use super::web_pages::is_cross_site;

@@ -32,7 +32,7 @@ use arc_swap::ArcSwap;
 use axum::extract::Path;
 use tokio::runtime::Handle;
 use warren_config::{Config, EffectiveConfig};
-use warren_node::{Control, LoginSource};
+use warren_server::{Control, LoginSource};
 
 pub use body::{BODY_BYTES_MAX, Body, read_body, read_body_up_to};
 pub use caller::{Administrator, Caller, ListScope, Monitoring, Policymaker, log_in};

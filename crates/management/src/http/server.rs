@@ -16,9 +16,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_io_timeout::TimeoutStream;
-use warren_node::websocket::has_public_host;
-use warren_node::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
 use warren_platform::task;
+use warren_server::websocket::has_public_host;
+use warren_server::{HttpClient, HttpConnection, HttpListener, Identity, LoginSource};
 
 use super::unread_body::RequestBody;
 use super::{Peer, handle_request};

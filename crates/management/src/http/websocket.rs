@@ -6,8 +6,8 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
-use warren_node::websocket::{accept_key, has_token, is_from_foreign_page};
 use warren_platform::task;
+use warren_server::websocket::{accept_key, has_token, is_from_foreign_page};
 
 use super::{Api, ApiError, Peer};
 

@@ -1,7 +1,7 @@
 //! Metrics of single connections, channels and exchanges.
 
-use warren_node::ConnectionInfo;
-use warren_node::statistics::{ChannelStats, ExchangeStats};
+use warren_server::ConnectionInfo;
+use warren_server::statistics::{ChannelStats, ExchangeStats};
 
 use super::text::{Kind, Text, to_f64};
 

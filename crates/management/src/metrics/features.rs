@@ -6,7 +6,7 @@ use std::sync::Arc;
 use warren_broker::exit::MessageFlow;
 use warren_broker::queue::{FeatureStats, Operation, OperationResult, TenantInfo};
 use warren_broker::topology::{QueueEntry, Topology};
-use warren_node::{Control, MessageSource, QueueName, ShovelState, ShovelStatus};
+use warren_server::{Control, MessageSource, QueueName, ShovelState, ShovelStatus};
 
 use super::text::{Kind, Text, to_f64};
 use super::{ObjectQuery, fetch_queues};

@@ -25,8 +25,8 @@ use percent_encoding::percent_decode_str;
 use tokio::runtime::Handle;
 use warren_broker::topology::QueueEntry;
 use warren_config::Config;
-use warren_node::statistics::QueueStats;
-use warren_node::{Control, HttpListener};
+use warren_server::statistics::QueueStats;
+use warren_server::{Control, HttpListener};
 
 use super::{HttpServer, health};
 use crate::http::{ApiError, log_in, share_threads};

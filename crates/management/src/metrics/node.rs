@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use warren_node::statistics::{ClientStats, NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
-use warren_node::{Control, Finding, FindingKind, LoginProtocol, Severity};
 use warren_protocol::negotiation::COMPATIBLE_VERSION;
+use warren_server::statistics::{ClientStats, NodeStats, QueueTotals, SIZE_BOUNDS_BYTES, SYNC_BUCKETS_US};
+use warren_server::{Control, Finding, FindingKind, LoginProtocol, Severity};
 
 use super::text::{Kind, Text, to_f64};
 
@@ -136,7 +136,7 @@ fn uptime_s(node: &NodeStats) -> u64 {
     node.now_ms.saturating_sub(node.started_ms) / 1000
 }
 
-fn raft(node: &NodeStats, of: fn(&warren_node::statistics::GroupStats) -> u64) -> u64 {
+fn raft(node: &NodeStats, of: fn(&warren_server::statistics::GroupStats) -> u64) -> u64 {
     node.groups.iter().map(of).sum()
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use warren_broker::exit::MessageFlow;
 use warren_broker::queue::WaitReason;
 use warren_broker::topology::QueueEntry;
-use warren_node::statistics::{NodeStats, QueueStats, QueueTotals};
-use warren_node::{ConnectionInfo, Control};
+use warren_server::statistics::{NodeStats, QueueStats, QueueTotals};
+use warren_server::{ConnectionInfo, Control};
 
 use super::text::{Kind, Text, to_f64};
 

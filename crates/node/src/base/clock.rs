@@ -33,13 +33,13 @@ const TIME: u32 = 0;
 
 /// The node's time. Clones share their state.
 #[derive(Clone, Debug)]
-pub(crate) struct Clock {
+pub struct Clock {
     started: Instant,
     started_uptime_us: u64,
     started_us: u64,
     shared: Arc<ClockState>,
     /// Simulated time, Unix milliseconds.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     simulated_ms: Option<&'static AtomicU64>,
 }
 
@@ -56,14 +56,14 @@ struct ClockState {
 
 /// The time of another node, at some moment after `asked`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReportedTime {
-    pub(crate) now_ms: u64,
-    pub(crate) asked: TimerInstant,
+pub struct ReportedTime {
+    pub now_ms: u64,
+    pub asked: TimerInstant,
 }
 
 /// A change that [`Clock::follow`] has noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClockChange {
+pub enum ClockChange {
     /// The system clock was set forward by this time, or back if it is negative.
     Set(i64),
     /// The machine was suspended for this time.
@@ -73,7 +73,7 @@ pub(crate) enum ClockChange {
 impl Clock {
     /// Creates a clock that agrees with the system clock.
     #[must_use]
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         Self::start_at(unix_us(), ClockState::default())
     }
 
@@ -82,7 +82,7 @@ impl Clock {
     ///
     /// # Errors
     /// When the file cannot be opened.
-    pub(crate) fn resume(dir: &Path, report: Option<ReportedTime>) -> Result<Self, StorageError> {
+    pub fn resume(dir: &Path, report: Option<ReportedTime>) -> Result<Self, StorageError> {
         let file = StateFile::open(dir.join("CLOCK"))?;
         let (last, unix_us) = (file.read(TIME), unix_us());
         let unix_ms = unix_us / 1000;
@@ -112,60 +112,60 @@ impl Clock {
             started_uptime_us: uptime_us(),
             started_us,
             shared: Arc::new(shared),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "testing"))]
             simulated_ms: None,
         }
     }
 
     /// Creates a clock that the simulation advances.
-    #[cfg(test)]
-    pub(crate) fn simulated(now_ms: &'static AtomicU64) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn simulated(now_ms: &'static AtomicU64) -> Self {
         Self { simulated_ms: Some(now_ms), ..Self::start() }
     }
 
     /// Returns the creation time, Unix milliseconds.
     #[must_use]
-    pub(crate) fn started_ms(&self) -> u64 {
+    pub fn started_ms(&self) -> u64 {
         self.started_us / 1000
     }
 
     /// Returns the current time in Unix milliseconds.
     #[must_use]
-    pub(crate) fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         self.now_us() / 1000
     }
 
     /// Returns the current time in Unix microseconds.
     #[must_use]
-    pub(crate) fn now_us(&self) -> u64 {
+    pub fn now_us(&self) -> u64 {
         self.steady_us() + self.advanced_ms() * 1000
     }
 
     /// Returns the current time without the advances of tests, in Unix milliseconds.
     #[must_use]
-    pub(crate) fn steady_ms(&self) -> u64 {
+    pub fn steady_ms(&self) -> u64 {
         self.steady_us() / 1000
     }
 
     /// Returns the time that tests have skipped.
     #[must_use]
-    pub(crate) fn advanced_ms(&self) -> u64 {
+    pub fn advanced_ms(&self) -> u64 {
         self.shared.advanced_ms.load(Ordering::Acquire)
     }
 
     /// Skips time. Timers that run already do not notice it, so the caller must wake their tasks.
-    pub(crate) fn advance(&self, by_ms: u64) {
+    pub fn advance(&self, by_ms: u64) {
         self.shared.advanced_ms.fetch_add(by_ms, Ordering::AcqRel);
     }
 
     /// Undoes all advances. The time goes back, so no queue may exist.
-    pub(crate) fn rewind(&self) {
+    pub fn rewind(&self) {
         self.shared.advanced_ms.store(0, Ordering::Release);
     }
 
     #[inline]
     fn steady_us(&self) -> u64 {
-        #[cfg(test)]
+        #[cfg(any(test, feature = "testing"))]
         if let Some(simulated_ms) = self.simulated_ms {
             return simulated_ms.load(Ordering::Relaxed) * 1000;
         }
@@ -181,7 +181,7 @@ impl Clock {
 
     /// Returns the time until the steady time reaches the next multiple of `interval`. Regular work sleeps for this
     /// time, so that an idle node wakes once for all of it.
-    pub(crate) fn until_next(&self, interval: Duration) -> Duration {
+    pub fn until_next(&self, interval: Duration) -> Duration {
         let interval_us = to_ms(interval).max(1) * 1000;
         // Timers use another clock, and may fire a moment before the multiple for which they were set.
         Duration::from_micros(interval_us + EARLY_US - (self.steady_us() + EARLY_US) % interval_us)
@@ -202,24 +202,24 @@ impl Clock {
 
     /// Converts a time of the node to the system clock's time.
     #[must_use]
-    pub(crate) fn to_unix_ms(&self, at_ms: u64) -> u64 {
+    pub fn to_unix_ms(&self, at_ms: u64) -> u64 {
         at_ms.saturating_add_signed(self.shared.ahead_ms.load(Ordering::Relaxed))
     }
 
     /// Returns the current time of the system clock.
     #[must_use]
-    pub(crate) fn now_unix_ms(&self) -> u64 {
+    pub fn now_unix_ms(&self) -> u64 {
         self.to_unix_ms(self.now_ms())
     }
 
     /// Converts a time of the system clock to the node's time.
     #[must_use]
-    pub(crate) fn node_ms_of(&self, unix_ms: u64) -> u64 {
+    pub fn node_ms_of(&self, unix_ms: u64) -> u64 {
         unix_ms.saturating_add_signed(-self.shared.ahead_ms.load(Ordering::Relaxed))
     }
 
     /// Compares the node's time with the clocks of the system. Returns the first change since the last call.
-    pub(crate) fn follow(&self) -> Option<ClockChange> {
+    pub fn follow(&self) -> Option<ClockChange> {
         let now_ms = self.steady_ms();
         let (unix_ms, counted_ms) = (unix_us() / 1000, to_ms(self.started.elapsed()));
         if self.steady_ms() > now_ms + READING_MS_MAX {
@@ -260,7 +260,7 @@ impl Clock {
     }
 
     /// Records the time for the next start.
-    pub(crate) fn save(&self) {
+    pub fn save(&self) {
         let ahead_ms = self.shared.ahead_ms.load(Ordering::Relaxed).cast_unsigned();
         let saved = self.shared.file.as_ref().map(|file| file.write(TIME, [self.steady_ms(), ahead_ms]));
         if let Some(Err(error)) = saved {

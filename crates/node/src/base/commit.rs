@@ -19,22 +19,22 @@ pub(crate) const DELETED: &str = "was deleted during the commit";
 
 /// The part of a transaction for one place.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Commit {
+pub struct Commit {
     /// One for each queue, because each is compared with the queue's limits separately.
-    pub(crate) parts: Vec<(QueueId, CommitPart)>,
+    pub parts: Vec<(QueueId, CommitPart)>,
     /// The names of the queues in `parts` that get messages, for [`Self::forward_deleted`].
-    pub(crate) names: Vec<(QueueId, ObjectName)>,
+    pub names: Vec<(QueueId, ObjectName)>,
     /// The parts for other places, if this one decides. The first queue of `parts` keeps them.
-    pub(crate) forwards: Vec<ForwardedPart>,
+    pub forwards: Vec<ForwardedPart>,
     /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`]; 0 if the client does not ask for them.
-    pub(crate) token: u64,
+    pub token: u64,
     /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
-    pub(crate) is_check: bool,
+    pub is_check: bool,
 }
 
 /// Reason why a place has not executed a commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CommitRefusal {
+pub enum CommitRefusal {
     /// A target does not take the messages. The text follows the name of the queue.
     Target(QueueId, String),
     /// A settled message no longer belongs to the channel, so another worker may have it or may have finished it.
@@ -56,23 +56,23 @@ impl Commit {
         self.parts.first().map(|(queue, _)| *queue)
     }
 
-    pub(crate) fn batches(&self) -> impl Iterator<Item = &Batch> {
+    pub fn batches(&self) -> impl Iterator<Item = &Batch> {
         self.parts
             .iter()
             .map(|(_, part)| &part.batch)
             .chain(self.forwards.iter().map(|forward| &forward.batch))
     }
 
-    pub(crate) fn batches_mut(&mut self) -> impl Iterator<Item = &mut Batch> {
+    pub fn batches_mut(&mut self) -> impl Iterator<Item = &mut Batch> {
         let forwarded = self.forwards.iter_mut().map(|forward| &mut forward.batch);
         self.parts.iter_mut().map(|(_, part)| &mut part.batch).chain(forwarded)
     }
 
-    pub(crate) fn message_bytes(&self) -> usize {
+    pub fn message_bytes(&self) -> usize {
         self.batches().map(|batch| batch.records.len()).sum()
     }
 
-    pub(crate) fn settlements(&self) -> impl Iterator<Item = (QueueId, &CommitSettlement)> {
+    pub fn settlements(&self) -> impl Iterator<Item = (QueueId, &CommitSettlement)> {
         self.parts
             .iter()
             .flat_map(|(queue, part)| part.settlements.iter().map(|settlement| (*queue, settlement)))
@@ -115,7 +115,7 @@ impl Commit {
     ///
     /// This does not count towards the delivery limit. The job is not to blame for a full target. Besides, its consumer may
     /// get it once more before the error closes the channel, and one failure would then count twice.
-    pub(crate) fn requeues(&self) -> impl Iterator<Item = ShardInput> {
+    pub fn requeues(&self) -> impl Iterator<Item = ShardInput> {
         self.settlements().filter_map(|(queue, held)| {
             let request = QueueRequest::Settle {
                 consumer: held.consumer?,

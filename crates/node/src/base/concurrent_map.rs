@@ -9,7 +9,7 @@ use warren_broker::maps::HashState;
 /// A `DashMap` whose order depends only on the seed of [`HashState`] and on the machine's cores, so that a simulation
 /// can be repeated.
 #[derive(Debug)]
-pub(crate) struct ConcurrentMap<K: Eq + Hash, V>(DashMap<K, V, HashState>);
+pub struct ConcurrentMap<K: Eq + Hash, V>(DashMap<K, V, HashState>);
 
 impl<K: Eq + Hash, V> Default for ConcurrentMap<K, V> {
     fn default() -> Self {

@@ -22,21 +22,21 @@ use std::sync::{LazyLock, Mutex};
 use warren_broker::arguments::describe_object;
 use warren_broker::ids::{GroupId, Home, QueueId};
 use warren_broker::topology::QueueEntry;
+use warren_platform::sync::lock;
 
 use crate::base::statistics::StoppedPart;
-use crate::lock;
 
 /// Runs `work`, and returns the text of its panic as the error. Unit tests and simulations contain nothing, because
 /// they exist to find panics.
 #[inline]
-pub(crate) fn contain<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    if cfg!(test) {
+pub fn contain<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    if cfg!(any(test, feature = "testing")) {
         return Ok(work());
     }
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| describe_panic(&*panic))
 }
 
-pub(crate) fn describe_panic(panic: &(dyn Any + Send)) -> String {
+pub fn describe_panic(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     format!("panic: {}", text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no text"))
 }
@@ -44,7 +44,7 @@ pub(crate) fn describe_panic(panic: &(dyn Any + Send)) -> String {
 /// Lets tests of the real program plant a bug. Panics if the variable `WARREN_TEST_PANIC` names this place, and the
 /// subject contains the text `planted-panic`.
 #[inline]
-pub(crate) fn planted_panic(place: &str, subject: &dyn Debug) {
+pub fn planted_panic(place: &str, subject: &dyn Debug) {
     static PLACE: LazyLock<Option<std::ffi::OsString>> =
         LazyLock::new(|| std::env::var_os("WARREN_TEST_PANIC"));
     if PLACE.as_ref().is_some_and(|planted| planted == place) {
@@ -61,7 +61,7 @@ enum Part {
 
 /// Whether the memory of a stopped queue can be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum QueueStop {
+pub enum QueueStop {
     /// The queue was loaded from disk and has not run since. It is spilled and written like any other.
     Intact,
     /// The queue has panicked, and may have dropped messages in the middle of a change. Its memory is never written to
@@ -77,7 +77,7 @@ struct Stop {
 
 /// The parts of this node that have stopped.
 #[derive(Debug, Default)]
-pub(crate) struct StoppedParts(Mutex<BTreeMap<Part, Stop>>);
+pub struct StoppedParts(Mutex<BTreeMap<Part, Stop>>);
 
 impl StoppedParts {
     /// Adds a part. The first reason stays, because later ones are usually its consequences.
@@ -96,34 +96,34 @@ impl StoppedParts {
             broken_queue_home;
     }
 
-    pub(crate) fn add_task(&self, name: &'static str, reason: &str) {
+    pub fn add_task(&self, name: &'static str, reason: &str) {
         self.add(Part::Task(name), format!("the task '{name}'"), reason, None);
     }
 
-    pub(crate) fn add_group(&self, group: GroupId, reason: &str) {
+    pub fn add_group(&self, group: GroupId, reason: &str) {
         self.add(Part::Group(group), format!("group {group}"), reason, None);
     }
 
-    pub(crate) fn add_queue(&self, queue: &QueueEntry, stop: QueueStop, reason: &str) {
+    pub fn add_queue(&self, queue: &QueueEntry, stop: QueueStop, reason: &str) {
         let home = (stop == QueueStop::Broken).then_some(queue.home);
         self.add(Part::Queue(queue.id), describe_object("queue", &queue.name, &queue.vhost), reason, home);
     }
 
-    pub(crate) fn remove_group(&self, group: GroupId) {
+    pub fn remove_group(&self, group: GroupId) {
         lock(&self.0).remove(&Part::Group(group));
     }
 
-    pub(crate) fn remove_queue(&self, id: QueueId) {
+    pub fn remove_queue(&self, id: QueueId) {
         lock(&self.0).remove(&Part::Queue(id));
     }
 
     /// Returns `None` if the queue has not stopped.
-    pub(crate) fn queue(&self, id: QueueId) -> Option<QueueStop> {
+    pub fn queue(&self, id: QueueId) -> Option<QueueStop> {
         let is_broken = lock(&self.0).get(&Part::Queue(id))?.broken_queue_home.is_some();
         Some(if is_broken { QueueStop::Broken } else { QueueStop::Intact })
     }
 
-    pub(crate) fn broken_queues(&self, home: Home) -> Vec<QueueId> {
+    pub fn broken_queues(&self, home: Home) -> Vec<QueueId> {
         let id_if_broken = |(part, stop): (&Part, &Stop)| match part {
             Part::Queue(id) if stop.broken_queue_home == Some(home) => Some(*id),
             _ => None,
@@ -131,7 +131,7 @@ impl StoppedParts {
         lock(&self.0).iter().filter_map(id_if_broken).collect()
     }
 
-    pub(crate) fn list(&self) -> Vec<StoppedPart> {
+    pub fn list(&self) -> Vec<StoppedPart> {
         lock(&self.0).values().map(|stop| stop.description.clone()).collect()
     }
 }

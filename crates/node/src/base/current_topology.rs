@@ -21,7 +21,7 @@ use warren_platform::task;
 use crate::base::signal::Signal;
 
 #[derive(Debug)]
-pub(crate) struct CurrentTopology {
+pub struct CurrentTopology {
     latest: RwLock<Arc<Topology>>,
     /// Copies of [`Topology::version`] and [`Topology::has_been_large`], which can be read without the lock.
     version: AtomicU64,
@@ -30,7 +30,7 @@ pub(crate) struct CurrentTopology {
 }
 
 impl CurrentTopology {
-    pub(crate) fn new(topology: Topology) -> Self {
+    pub fn new(topology: Topology) -> Self {
         Self {
             version: AtomicU64::new(topology.version()),
             has_been_large: AtomicBool::new(topology.has_been_large()),
@@ -39,31 +39,31 @@ impl CurrentTopology {
         }
     }
 
-    pub(crate) fn snapshot(&self) -> Arc<Topology> {
+    pub fn snapshot(&self) -> Arc<Topology> {
         Arc::clone(&read(&self.latest))
     }
 
     /// Waits for a topology that fulfils a condition.
-    pub(crate) async fn until(&self, condition: impl Fn(&Topology) -> bool) {
+    pub async fn until(&self, condition: impl Fn(&Topology) -> bool) {
         self.changed.until(|| condition(&self.snapshot())).await;
     }
 
     /// Returns a future for the first change after this call, also for one that leaves the version as it is.
-    pub(crate) fn next_change(&self) -> impl Future<Output = ()> {
+    pub fn next_change(&self) -> impl Future<Output = ()> {
         let seen = Arc::downgrade(&self.snapshot());
         self.until(move |topology| !std::ptr::eq(topology, seen.as_ptr()))
     }
 
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    pub(crate) fn has_been_large(&self) -> bool {
+    pub fn has_been_large(&self) -> bool {
         self.has_been_large.load(Ordering::Relaxed)
     }
 
     /// Returns a copy to change. No reader sees the changes unless it is published.
-    pub(crate) fn draft(&self) -> Topology {
+    pub fn draft(&self) -> Topology {
         Topology::clone(&self.snapshot())
     }
 
@@ -73,7 +73,7 @@ impl CurrentTopology {
     /// while no snapshot can be taken, because either order would be wrong. A client that saw a new queue first could send
     /// a message to a shard that does not know the queue, and the message would be lost. A shard that learned of the queue
     /// first could look it up in vain, and conclude that it was deleted.
-    pub(crate) fn publish(&self, topology: Arc<Topology>, announce: impl FnOnce()) {
+    pub fn publish(&self, topology: Arc<Topology>, announce: impl FnOnce()) {
         self.has_been_large.store(topology.has_been_large(), Ordering::Relaxed);
         let mut latest = write(&self.latest);
         announce();
@@ -87,7 +87,7 @@ impl CurrentTopology {
 
     /// Runs a task that works on many objects without an `await`. Once a vhost is large, the task first hands the other
     /// tasks of its thread to a new one. They would wait for it otherwise, and so might all sockets.
-    pub(crate) async fn run_aside<T>(&self, work: impl Future<Output = T>) -> T {
+    pub async fn run_aside<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|cx| match self.has_been_large() {
             true => task::block_in_place(|| work.as_mut().poll(cx)),

@@ -15,7 +15,7 @@ use super::signal::Signal;
 
 /// The work that waits. Each stage includes those before it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Held {
+pub enum Held {
     Nothing,
     /// New commits, and the next steps of message jobs.
     Commits,
@@ -27,31 +27,31 @@ pub(crate) enum Held {
 
 /// The present stage on this node.
 #[derive(Debug, Default)]
-pub(crate) struct Hold {
+pub struct Hold {
     stage: AtomicU8,
     changed: Signal,
 }
 
 impl Hold {
     #[inline]
-    pub(crate) fn holds(&self, work: Held) -> bool {
+    pub fn holds(&self, work: Held) -> bool {
         self.stage.load(Ordering::Acquire) >= work as u8
     }
 
-    pub(crate) fn set(&self, stage: Held) {
+    pub fn set(&self, stage: Held) {
         self.stage.store(stage as u8, Ordering::Release);
         self.changed.raise();
     }
 
     /// Waits until this work may continue.
-    pub(crate) async fn pass(&self, work: Held) {
+    pub async fn pass(&self, work: Held) {
         self.changed.until(|| !self.holds(work)).await;
     }
 }
 
 /// Inputs of shards during a hold.
 #[derive(Debug)]
-pub(crate) enum HoldInput {
+pub enum HoldInput {
     Image(ImageRequest),
     /// For groups: responds if this node still leads in this term, when the state of its image is committed.
     Confirm(u64, ReplyTo),
@@ -60,24 +60,24 @@ pub(crate) enum HoldInput {
 }
 
 #[derive(Debug)]
-pub(crate) struct ImageRequest {
+pub struct ImageRequest {
     /// The queues that are not wanted. A list of the wanted ones would lack those that are being declared.
-    pub(crate) excluded: Arc<BTreeSet<QueueId>>,
-    pub(crate) reply: oneshot::Sender<ShardImage>,
+    pub excluded: Arc<BTreeSet<QueueId>>,
+    pub reply: oneshot::Sender<ShardImage>,
 }
 
 /// The durable queues of a shard at one moment, except those that a panic has broken.
 #[derive(Debug)]
-pub(crate) struct ShardImage {
+pub struct ShardImage {
     /// The term of a group's leader.
-    pub(crate) term: Option<u64>,
-    pub(crate) queues: Vec<(Arc<QueueEntry>, QueueImage)>,
+    pub term: Option<u64>,
+    pub queues: Vec<(Arc<QueueEntry>, QueueImage)>,
     /// `None` if all messages were in memory.
-    pub(crate) chunks: Option<Arc<dyn KeptChunks>>,
+    pub chunks: Option<Arc<dyn KeptChunks>>,
 }
 
 /// The chunks of an image. They keep their disk space until this is dropped.
-pub(crate) trait KeptChunks: std::fmt::Debug + Send + Sync {
+pub trait KeptChunks: std::fmt::Debug + Send + Sync {
     /// Reads a chunk. The sender is dropped if it is damaged.
     fn read(&self, queue: QueueId, first: u64) -> oneshot::Receiver<Bytes>;
 }

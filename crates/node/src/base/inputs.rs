@@ -25,9 +25,9 @@ use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket, TransferOutcome}
 
 /// Used by other tasks to send to a client task.
 #[derive(Debug)]
-pub(crate) struct ClientLink {
-    pub(crate) id: ConnectionId,
-    pub(crate) mailbox: Mailbox<ClientInput>,
+pub struct ClientLink {
+    pub id: ConnectionId,
+    pub mailbox: Mailbox<ClientInput>,
 }
 
 /// Reply channel for the time at which a task has its next work that clients can notice. Only tests ask for it.
@@ -35,7 +35,7 @@ pub(crate) type DueReply = oneshot::Sender<Option<u64>>;
 
 /// Inputs of a client task.
 #[derive(Debug)]
-pub(crate) enum ClientInput {
+pub enum ClientInput {
     /// Messages for a consumer.
     Deliver(Delivery),
     /// A consumer of a stream begins at this offset. Only sessions of other nodes need to know.
@@ -85,15 +85,15 @@ pub(crate) enum ClientInput {
 
 /// Publishes that return to their connection, which decides whether they are unroutable now.
 #[derive(Debug)]
-pub(crate) struct UnplacedBatch {
-    pub(crate) queue: QueueId,
-    pub(crate) batch: Batch,
-    pub(crate) confirm: PendingConfirms,
+pub struct UnplacedBatch {
+    pub queue: QueueId,
+    pub batch: Batch,
+    pub confirm: PendingConfirms,
 }
 
 /// Requests for statistics of queues. Queues of other shards are omitted.
 #[derive(Debug)]
-pub(crate) enum QueueStatsRequest {
+pub enum QueueStatsRequest {
     PerQueue {
         queues: Vec<QueueId>,
         with_consumers: bool,
@@ -115,7 +115,7 @@ pub(crate) enum QueueStatsRequest {
 
 /// Inputs of a shard.
 #[derive(Debug)]
-pub(crate) enum ShardInput {
+pub enum ShardInput {
     /// The only input that also reaches queues on other nodes.
     Request(QueueId, QueueRequest, ReplyTo),
     /// All targets of a transfer have responded.
@@ -160,13 +160,13 @@ pub(crate) enum ShardInput {
 
 impl ShardInput {
     /// Returns the input for messages of a publisher.
-    #[cfg(test)]
-    pub(crate) fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn publish(queue: QueueId, batch: Batch, reply_to: ReplyTo) -> Self {
         let source = warren_broker::source::Source::Publisher;
         Self::Request(queue, QueueRequest::publish(batch, source), reply_to)
     }
 
-    pub(crate) fn settle(settled: SettledDeliveries) -> Self {
+    pub fn settle(settled: SettledDeliveries) -> Self {
         let SettledDeliveries { source, settlement: kind, ranges } = settled;
         Self::Request(
             source.target.id,
@@ -176,7 +176,7 @@ impl ShardInput {
     }
 
     /// Returns the number of published messages.
-    pub(crate) fn message_count(&self) -> usize {
+    pub fn message_count(&self) -> usize {
         match self {
             Self::Request(_, request, _) => request.batch().map_or(0, |batch| batch.count as usize),
             _ => 0,
@@ -186,7 +186,7 @@ impl ShardInput {
 
 /// Inputs of the metadata task.
 #[derive(Debug)]
-pub(crate) enum MetadataInput {
+pub enum MetadataInput {
     /// A change of the topology.
     Apply(Box<topology::Command>, oneshot::Sender<Result<AppliedCommand, AmqpError>>),
     /// A `queue.delete`. Replies with the number of ready messages.
@@ -204,7 +204,7 @@ pub(crate) enum MetadataInput {
 
 /// Inputs of the transactions task.
 #[derive(Debug)]
-pub(crate) enum TransactionInput {
+pub enum TransactionInput {
     /// Commits all or nothing, in queues of this node. The response is sent when the commit is durable.
     Commit(Box<Commit>, ReplyTo),
     /// A shard's reply for its part of a transaction: transaction, shard, result.
@@ -217,27 +217,27 @@ pub(crate) enum TransactionInput {
 
 /// One shard's part of a transaction.
 #[derive(Debug)]
-pub(crate) struct ReservationRequest {
+pub struct ReservationRequest {
     pub(crate) transaction: u64,
-    pub(crate) shard: u16,
-    pub(crate) commit: Commit,
+    pub shard: u16,
+    pub commit: Commit,
 }
 
 /// The arguments of a `queue.delete`.
 #[derive(Clone, Debug)]
-pub(crate) struct DeleteQueue {
-    pub(crate) vhost: String,
-    pub(crate) name: String,
+pub struct DeleteQueue {
+    pub vhost: String,
+    pub name: String,
     /// The requesting connection.
-    pub(crate) connection: ConnectionId,
-    pub(crate) condition: DeleteCondition,
+    pub connection: ConnectionId,
+    pub condition: DeleteCondition,
 }
 
 /// Result of a change.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AppliedCommand {
-    pub(crate) outcome: Outcome,
+pub struct AppliedCommand {
+    pub outcome: Outcome,
     /// The client must get no reply before the log is synced up to this index. `None` if nothing durable
     /// changed, or if the metadata group has committed the change.
-    pub(crate) log_index: Option<u64>,
+    pub log_index: Option<u64>,
 }

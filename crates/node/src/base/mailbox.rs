@@ -7,12 +7,12 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::Notify;
 
-use crate::lock;
+use warren_platform::sync::lock;
 
 /// A mailbox. Senders of messages wait for [`Self::capacity_available`] first; control items are always
 /// accepted.
 #[derive(Debug)]
-pub(crate) struct Mailbox<T> {
+pub struct Mailbox<T> {
     state: Mutex<MailboxState<T>>,
     /// Whether `state` has items. It is written under the lock, and lets the receiver look without it.
     has_items: AtomicBool,
@@ -34,7 +34,7 @@ struct MailboxState<T> {
 impl<T> Mailbox<T> {
     /// Creates an empty mailbox. Publishers wait while it contains more than `bytes_max` bytes.
     #[must_use]
-    pub(crate) fn new(bytes_max: usize) -> Self {
+    pub fn new(bytes_max: usize) -> Self {
         Self {
             state: Mutex::new(MailboxState { items: Vec::new(), receiver: None }),
             has_items: AtomicBool::new(false),
@@ -48,7 +48,7 @@ impl<T> Mailbox<T> {
 
     /// Adds an item and wakes the receiver.
     #[inline]
-    pub(crate) fn push(&self, item: T) {
+    pub fn push(&self, item: T) {
         let waker = {
             let mut state = lock(&self.state);
             state.items.push(item);
@@ -62,7 +62,7 @@ impl<T> Mailbox<T> {
     }
 
     /// Wakes the receiver without an item, so that it checks its timers.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         let waker = lock(&self.state).receiver.clone();
         if let Some(waker) = waker {
             waker.wake();
@@ -71,18 +71,18 @@ impl<T> Mailbox<T> {
 
     /// Adds an item whose size counts until the receiver takes it.
     #[inline]
-    pub(crate) fn push_counted(&self, item: T, bytes: usize) {
+    pub fn push_counted(&self, item: T, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         self.push(item);
     }
 
     /// Returns the total size of queued items.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Acquire)
     }
 
     /// Waits until more messages may be sent.
-    pub(crate) async fn capacity_available(&self) {
+    pub async fn capacity_available(&self) {
         while !self.has_capacity() {
             let drained = self.drained.notified();
             tokio::pin!(drained);
@@ -96,13 +96,13 @@ impl<T> Mailbox<T> {
 
     /// Returns whether messages may be sent without waiting.
     #[must_use]
-    pub(crate) fn has_capacity(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         !self.paused.load(Ordering::Acquire) && self.bytes() <= self.bytes_max
     }
 
     /// Stops or resumes the acceptance of messages.
     #[inline]
-    pub(crate) fn set_paused(&self, paused: bool) {
+    pub fn set_paused(&self, paused: bool) {
         if self.paused.load(Ordering::Acquire) != paused && self.paused.swap(paused, Ordering::AcqRel) {
             self.drained.notify_waiters();
         }
@@ -110,7 +110,7 @@ impl<T> Mailbox<T> {
 
     /// Takes all items. `into` must be empty.
     #[inline]
-    pub(crate) fn take(&self, into: &mut Vec<T>) {
+    pub fn take(&self, into: &mut Vec<T>) {
         if self.is_empty() {
             return;
         }
@@ -125,7 +125,7 @@ impl<T> Mailbox<T> {
     }
 
     #[must_use]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         !self.has_items.load(Ordering::Acquire)
     }
 
@@ -138,13 +138,13 @@ impl<T> Mailbox<T> {
     }
 
     /// Waits for an item.
-    pub(crate) async fn wait_until_filled(&self) {
+    pub async fn wait_until_filled(&self) {
         poll_fn(|cx| self.poll_filled(cx)).await;
     }
 
     /// Becomes ready when the mailbox has an item. Only the receiver may call this; it is woken then.
     #[inline]
-    pub(crate) fn poll_filled(&self, cx: &Context<'_>) -> Poll<()> {
+    pub fn poll_filled(&self, cx: &Context<'_>) -> Poll<()> {
         match self.waker_address.load(Ordering::Acquire) {
             // The next item takes this waker, so there is none yet.
             address @ 1.. if address == cx.waker().data().addr() => Poll::Pending,

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
+use warren_platform::sync::lock;
 
 use crate::base::inputs::{ClientInput, ClientLink};
-use crate::lock;
 
 #[derive(Debug, Default)]
-pub(crate) struct MetadataSync {
+pub struct MetadataSync {
     index: AtomicU64,
     /// Clients that delay their replies until the log is synced up to an index.
     clients: Mutex<Vec<(u64, Arc<ClientLink>)>>,
@@ -18,7 +18,7 @@ pub(crate) struct MetadataSync {
 
 impl MetadataSync {
     /// Returns the last synced index of [`METADATA_SHARD`](crate::base::shared::METADATA_SHARD).
-    pub(crate) fn index(&self) -> u64 {
+    pub fn index(&self) -> u64 {
         self.index.load(Ordering::SeqCst)
     }
 
@@ -28,7 +28,7 @@ impl MetadataSync {
     }
 
     /// Records that the log is synced up to `index`, and notifies waiting tasks.
-    pub(crate) fn advance(&self, index: u64) {
+    pub fn advance(&self, index: u64) {
         self.index.fetch_max(index, Ordering::SeqCst);
         let mut clients = lock(&self.clients);
         for (_, client) in clients.extract_if(.., |(waiting, _)| *waiting <= index) {
@@ -38,7 +38,7 @@ impl MetadataSync {
         self.notify.notify_waiters();
     }
 
-    pub(crate) async fn wait(&self, index: u64) {
+    pub async fn wait(&self, index: u64) {
         loop {
             let mut notified = std::pin::pin!(self.notify.notified());
             notified.as_mut().enable();

@@ -20,7 +20,7 @@ use super::current_topology::CurrentTopology;
 use super::shared::Shared;
 
 /// A request that one node sends to another.
-pub(crate) trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
+pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Identifies the request on the wire. A node rejects a name that it does not know.
     const NAME: &'static str;
     type Response: Serialize + DeserializeOwned + Send + 'static;
@@ -33,7 +33,7 @@ pub(crate) trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
 
 /// Why a request has no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AskError {
+pub enum AskError {
     /// The node is down or too slow, or its response cannot be read. It may have executed the request.
     NoResponse(String),
     /// The node is overloaded, or runs a version that does not know the request.
@@ -44,18 +44,18 @@ pub(crate) enum AskError {
 
 /// A node's refusal to execute a request.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Rejection {
-    pub(crate) reason: String,
+pub struct Rejection {
+    pub reason: String,
     /// The same request may succeed later.
-    pub(crate) is_temporary: bool,
+    pub is_temporary: bool,
 }
 
 impl Rejection {
-    pub(crate) fn permanent(reason: impl Into<String>) -> Self {
+    pub fn permanent(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), is_temporary: false }
     }
 
-    pub(crate) fn temporary(reason: impl Into<String>) -> Self {
+    pub fn temporary(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), is_temporary: true }
     }
 }
@@ -69,11 +69,11 @@ enum Reply<T> {
 }
 
 /// The encoded response of a node, or the reason why none has arrived.
-pub(crate) type EncodedResponse = Result<Bytes, String>;
+pub type EncodedResponse = Result<Bytes, String>;
 
 impl Shared {
     /// Sends a request to another node, and waits up to ten seconds for its response.
-    pub(crate) async fn ask<R: Request>(&self, node: NodeId, request: &R) -> Result<R::Response, AskError> {
+    pub async fn ask<R: Request>(&self, node: NodeId, request: &R) -> Result<R::Response, AskError> {
         let Some(cluster) = &self.cluster else {
             return Err(AskError::NoResponse("this node belongs to no cluster".to_owned()));
         };
@@ -87,26 +87,23 @@ impl Shared {
     }
 
     /// Sends a request to all other nodes at once, and waits up to one second for their responses.
-    pub(crate) async fn ask_all<R: Request>(
-        &self,
-        request: &R,
-    ) -> Vec<(NodeId, Result<R::Response, AskError>)> {
+    pub async fn ask_all<R: Request>(&self, request: &R) -> Vec<(NodeId, Result<R::Response, AskError>)> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let responses = cluster.other_nodes().request_all(encode_request(request)).await.unwrap_or_default();
         responses.into_iter().map(|(node, response)| (node, decode_response::<R>(response))).collect()
     }
 
     /// Returns whether at least one other node answers a question with yes.
-    pub(crate) async fn any_node_confirms(&self, question: &impl Request<Response = bool>) -> bool {
+    pub async fn any_node_confirms(&self, question: &impl Request<Response = bool>) -> bool {
         self.ask_all(question).await.iter().any(|(_, answer)| *answer == Ok(true))
     }
 }
 
-pub(crate) fn encode_request<R: Request>(request: &R) -> Bytes {
+pub fn encode_request<R: Request>(request: &R) -> Bytes {
     to_json(&BTreeMap::from([(R::NAME, request)]))
 }
 
-pub(crate) fn decode_response<R: Request>(response: EncodedResponse) -> Result<R::Response, AskError> {
+pub fn decode_response<R: Request>(response: EncodedResponse) -> Result<R::Response, AskError> {
     match serde_json::from_slice(&response.map_err(AskError::NoResponse)?) {
         Ok(Reply::Answered(response)) => Ok(response),
         Ok(Reply::Rejected(rejection)) => Err(AskError::Rejected(rejection)),
@@ -125,20 +122,16 @@ type Handler = Box<dyn Fn(&RawValue) -> Option<Answer> + Send + Sync>;
 
 /// The requests that this node answers, by their names.
 #[derive(Default)]
-pub(crate) struct Handlers(BTreeMap<&'static str, Handler>);
+pub struct Handlers(BTreeMap<&'static str, Handler>);
 
 impl Handlers {
     /// Lets other nodes send requests of the type `R`.
-    pub(crate) fn add<R: Request>(&mut self, responder: &Arc<R::Responder>) {
+    pub fn add<R: Request>(&mut self, responder: &Arc<R::Responder>) {
         self.insert(R::NAME, handler::<R>(responder));
     }
 
     /// Like [`Self::add`], for a request that goes through many objects; see [`CurrentTopology::run_aside`].
-    pub(crate) fn add_aside<R: Request>(
-        &mut self,
-        responder: &Arc<R::Responder>,
-        topology: &Arc<CurrentTopology>,
-    ) {
+    pub fn add_aside<R: Request>(&mut self, responder: &Arc<R::Responder>, topology: &Arc<CurrentTopology>) {
         let (inner, topology) = (handler::<R>(responder), Arc::clone(topology));
         let aside = move |request: &RawValue| -> Option<Answer> {
             let (answer, topology) = (inner(request)?, Arc::clone(&topology));
@@ -153,15 +146,15 @@ impl Handlers {
     }
 
     /// Answers an encoded request. Returns `None` if this version knows no such request.
-    pub(crate) async fn answer(&self, request: &[u8]) -> Option<Bytes> {
+    pub async fn answer(&self, request: &[u8]) -> Option<Bytes> {
         let mut envelope: BTreeMap<&str, &RawValue> = serde_json::from_slice(request).ok()?;
         let (name, request) = envelope.pop_first()?;
         let answer = self.0.get(name)?(request)?;
         Some(answer.await)
     }
 
-    #[cfg(test)]
-    pub(crate) fn names(&self) -> Vec<&'static str> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn names(&self) -> Vec<&'static str> {
         self.0.keys().copied().collect()
     }
 }

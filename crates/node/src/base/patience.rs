@@ -67,7 +67,7 @@ impl Shared {
     ///
     /// # Errors
     /// If the node stops before.
-    pub(crate) async fn up_to_date(&self) -> Result<(), AmqpError> {
+    pub async fn up_to_date(&self) -> Result<(), AmqpError> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         tokio::select! {
             biased;
@@ -86,7 +86,7 @@ impl Shared {
     ///
     /// # Errors
     /// A temporary one, unless the lock will last.
-    pub(crate) async fn check_owner(&self, vhost: &str, name: &str) -> Result<(), AmqpError> {
+    pub async fn check_owner(&self, vhost: &str, name: &str) -> Result<(), AmqpError> {
         let queue = self.topology().queue(vhost, &without_line_breaks(name)).cloned();
         let will_last = match queue.as_ref().map(|queue| (queue, queue.exclusive)) {
             None => false,

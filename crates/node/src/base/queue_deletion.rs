@@ -26,10 +26,7 @@ impl Shared {
     ///
     /// # Errors
     /// If the queue is locked or unreachable, or violates the condition; 541 if the node is stopping.
-    pub(crate) async fn delete_queue(
-        &self,
-        request: DeleteQueue,
-    ) -> Result<(u64, AppliedCommand), AmqpError> {
+    pub async fn delete_queue(&self, request: DeleteQueue) -> Result<(u64, AppliedCommand), AmqpError> {
         let was_up_to_date = self.is_up_to_date(self.clock.now_ms());
         let found = self.topology().check_queue(&request.vhost, request.name.clone(), request.connection);
         // The metadata task reports errors.

@@ -15,9 +15,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use warren_broker::ids::QueueId;
+use warren_platform::sync::lock;
 
 use super::statistics::{Failure, FailureReason, FailureRecorder};
-use crate::lock;
 
 /// Minimum time between two log lines about the same reason and queue.
 const LOG_INTERVAL_MS: u64 = 60_000;
@@ -26,7 +26,7 @@ const LOGGED_QUEUES_MAX: usize = 256;
 
 /// Why a publish was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RefusalReason {
+pub enum RefusalReason {
     QueueFull,
     QueueUnavailable,
     QueueStopped,
@@ -57,7 +57,7 @@ impl RefusalReason {
     ];
 
     /// Returns the name in logs, metrics and the HTTP API.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::QueueFull => "queue_full",
             Self::QueueUnavailable => "queue_unavailable",
@@ -75,7 +75,7 @@ impl RefusalReason {
 
     /// Returns what has happened and what to do; `None` for the effects of what clients have asked for, and for direct
     /// replies, which have a line of their own.
-    pub(crate) fn remedy(self) -> Option<&'static str> {
+    pub fn remedy(self) -> Option<&'static str> {
         Some(match self {
             Self::QueueFull => {
                 "the queue has reached its limit for messages, for one tenant or for producers: consume its messages, \
@@ -108,7 +108,7 @@ type LogKey = (RefusalReason, String, Option<String>);
 
 /// The counters of a node.
 #[derive(Debug, Default)]
-pub(crate) struct RefusedPublishes {
+pub struct RefusedPublishes {
     counts: [AtomicU64; RefusalReason::ALL.len()],
     /// By reason, vhost and queue: the time of the last log line, and the number of refusals since then.
     lines: Mutex<BTreeMap<LogKey, (u64, u64)>>,
@@ -116,7 +116,7 @@ pub(crate) struct RefusedPublishes {
 
 impl RefusedPublishes {
     /// Returns the counts by the names of their reasons, also those that are 0.
-    pub(crate) fn counts(&self) -> BTreeMap<String, u64> {
+    pub fn counts(&self) -> BTreeMap<String, u64> {
         let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
         RefusalReason::ALL.iter().map(|reason| reason.name().to_owned()).zip(counts).collect()
     }
@@ -144,7 +144,7 @@ impl RefusedPublishes {
 
 impl FailureRecorder {
     /// Counts and logs publishes that are not stored. `queue` is the name of their target, if they were routed.
-    pub(crate) fn count_refused(&self, reason: RefusalReason, vhost: &str, queue: Option<&str>, count: u64) {
+    pub fn count_refused(&self, reason: RefusalReason, vhost: &str, queue: Option<&str>, count: u64) {
         if count == 0 {
             return;
         }
@@ -166,7 +166,7 @@ impl FailureRecorder {
     }
 
     /// Like [`Self::count_refused`], for a queue that is known by its ID. The topology must not be locked.
-    pub(crate) fn count_refused_by(&self, reason: RefusalReason, id: QueueId, count: u64) {
+    pub fn count_refused_by(&self, reason: RefusalReason, id: QueueId, count: u64) {
         let queue = self.current_topology.snapshot().queue_by_id(id).cloned();
         match queue {
             Some(queue) => self.count_refused(reason, &queue.vhost, Some(&queue.name), count),

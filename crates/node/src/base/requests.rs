@@ -32,7 +32,7 @@ use crate::base::ticket::Ticket;
 const CHANGE_OVERHEAD_BYTES: usize = 1024;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum QueueRequest {
+pub enum QueueRequest {
     Publish {
         #[serde(skip)]
         batch: Batch,
@@ -110,19 +110,19 @@ pub(crate) enum QueueRequest {
 
 impl QueueRequest {
     /// Returns a request for messages that do not come from the leader of a group.
-    pub(crate) fn publish(batch: Batch, source: Source) -> Self {
+    pub fn publish(batch: Batch, source: Source) -> Self {
         Self::Publish { batch, source, leadership: None }
     }
 
     /// Returns the messages in the request.
-    pub(crate) fn batch(&self) -> Option<&Batch> {
+    pub fn batch(&self) -> Option<&Batch> {
         match self {
             Self::Publish { batch, .. } => Some(batch),
             _ => None,
         }
     }
 
-    pub(crate) fn message_bytes(&self) -> usize {
+    pub fn message_bytes(&self) -> usize {
         match self {
             Self::Commit(commit) => commit.message_bytes(),
             Self::ChangeWaiting { request, held_bytes, .. } => {
@@ -133,7 +133,7 @@ impl QueueRequest {
     }
 
     /// Returns the number of messages that come directly from a publisher, outside a transaction.
-    pub(crate) fn publish_count(&self) -> u64 {
+    pub fn publish_count(&self) -> u64 {
         match self {
             Self::Publish { batch, source, .. } if source.is_client() => batch.count.into(),
             Self::ChangeWaiting { .. } => 1,
@@ -142,7 +142,7 @@ impl QueueRequest {
     }
 
     /// Returns the [connection](Batch::publisher) if the request comes directly from a publisher.
-    pub(crate) fn publisher(&self) -> Option<u32> {
+    pub fn publisher(&self) -> Option<u32> {
         match self {
             Self::ChangeWaiting { publisher, .. } => Some(*publisher),
             _ => self.batch().filter(|_| self.publish_count() > 0).map(|batch| batch.publisher),
@@ -150,12 +150,12 @@ impl QueueRequest {
     }
 
     /// Returns the commit in the request, unless it is only checked.
-    pub(crate) fn effective_commit(&self) -> Option<&Commit> {
+    pub fn effective_commit(&self) -> Option<&Commit> {
         if let Self::Commit(commit) = self { Some(&**commit).filter(|commit| !commit.is_check) } else { None }
     }
 
     /// Returns the number of positions that the queue accepts or rejects.
-    pub(crate) fn result_count(&self) -> u32 {
+    pub fn result_count(&self) -> u32 {
         match self {
             Self::Publish { batch, .. } => batch.count,
             Self::ChangeWaiting { .. } => 1,
@@ -164,17 +164,17 @@ impl QueueRequest {
     }
 
     /// Whether the request has messages from a [final](Source::is_final) source. Most of these are dead letters.
-    pub(crate) fn has_dead_letters(&self) -> bool {
+    pub fn has_dead_letters(&self) -> bool {
         matches!(self, Self::Publish { source, .. } if source.is_final())
     }
 
     /// Whether the request has messages from [`Source::AtLeastOnce`].
-    pub(crate) fn is_at_least_once(&self) -> bool {
+    pub fn is_at_least_once(&self) -> bool {
         matches!(self, Self::Publish { source: Source::AtLeastOnce, .. })
     }
 
     /// Whether the requester gets a [`QueueResponse`].
-    pub(crate) fn has_response(&self) -> bool {
+    pub fn has_response(&self) -> bool {
         self.affects_deliveries()
             || matches!(
                 self,
@@ -193,12 +193,12 @@ impl QueueRequest {
     }
 
     /// Whether the request begins or ends deliveries. Its response matters even if the requester has gone.
-    pub(crate) fn affects_deliveries(&self) -> bool {
+    pub fn affects_deliveries(&self) -> bool {
         matches!(self, Self::Get { .. } | Self::Consume(_) | Self::Suspend(_) | Self::Cancel(_))
     }
 
     /// Returns the consumer that the operation starts.
-    pub(crate) fn started_consumer(&self) -> Option<ConsumerId> {
+    pub fn started_consumer(&self) -> Option<ConsumerId> {
         match self {
             Self::Consume(consumer) => Some(consumer.id),
             _ => None,
@@ -208,7 +208,7 @@ impl QueueRequest {
 
 /// A state of a queue that a task waits for.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Goal {
+pub enum Goal {
     /// Fewer than this number of dead letters have not reached their targets.
     FewerDeadLetters(u64),
     /// The transactions up to this number, which the queue has decided, have reached their targets.
@@ -234,7 +234,7 @@ impl Goal {
 
 /// Requests of operators. Only the node that leads the queue makes them, so queue clients do not forward them.
 #[derive(Clone, Debug)]
-pub(crate) enum OperatorRequest {
+pub enum OperatorRequest {
     /// Reads messages without changing the queue.
     Browse(BrowseRequest),
     /// Reads messages by sequence number.
@@ -264,14 +264,14 @@ impl From<OperatorRequest> for QueueRequest {
 
 /// A Raft term of a group. It has at most one leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Leadership {
-    pub(crate) group: GroupId,
-    pub(crate) term: u64,
+pub struct Leadership {
+    pub group: GroupId,
+    pub term: u64,
 }
 
 /// `None` means that the queue no longer exists.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum QueueResponse {
+pub enum QueueResponse {
     Counts(Option<QueueCounts>),
     Consume(Result<(), ConsumeError>),
     /// The request has no other result.
@@ -307,22 +307,22 @@ pub(crate) enum QueueResponse {
 
 /// Conditions for deleting a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DeleteCondition {
+pub struct DeleteCondition {
     /// Only without consumers.
-    pub(crate) if_unused: bool,
+    pub if_unused: bool,
     /// Only without messages, except unacknowledged ones.
-    pub(crate) if_empty: bool,
+    pub if_empty: bool,
     /// Only if the queue was not used after this time, Unix milliseconds.
-    pub(crate) idle_since_ms: Option<u64>,
+    pub idle_since_ms: Option<u64>,
     /// The broker deletes the queue by itself, because of auto-delete or `x-expires`.
-    pub(crate) is_automatic: bool,
+    pub is_automatic: bool,
     /// The queue only closes, see `queues/shard/deletion.rs`. It is deleted later, together with its declaration.
-    pub(crate) only_closes: bool,
+    pub only_closes: bool,
 }
 
 /// Reason why a queue was not deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum DeleteError {
+pub enum DeleteError {
     InUse,
     NotEmpty,
     /// The answer is known only when the migration has advanced.
@@ -331,7 +331,7 @@ pub(crate) enum DeleteError {
 
 /// Reason why a consumer was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ConsumeError {
+pub enum ConsumeError {
     QueueGone,
     /// Another consumer is exclusive, or exclusive access was requested and the queue has consumers.
     Exclusive,
@@ -345,7 +345,7 @@ pub(crate) enum ConsumeError {
 
 /// Receives the result of a request.
 #[derive(Debug, Default)]
-pub(crate) enum ReplyTo {
+pub enum ReplyTo {
     #[default]
     None,
     Requester(oneshot::Sender<QueueResponse>),
@@ -359,26 +359,26 @@ pub(crate) enum ReplyTo {
 
 impl ReplyTo {
     /// Returns both ends for one response.
-    pub(crate) fn requester() -> (Self, PendingResponse) {
+    pub fn requester() -> (Self, PendingResponse) {
         let (sender, receiver) = oneshot::channel();
         (Self::Requester(sender), PendingResponse::Waiting(receiver))
     }
 
     /// Returns both ends for the response to [`QueueRequest::Consume`].
-    pub(crate) fn consumer(client: &Arc<ClientLink>) -> (Self, PendingResponse) {
+    pub fn consumer(client: &Arc<ClientLink>) -> (Self, PendingResponse) {
         let (sender, receiver) = oneshot::channel();
         (Self::Consumer(Arc::clone(client), sender), PendingResponse::Waiting(receiver))
     }
 
     /// Returns whether a requester has received the response.
     #[inline]
-    pub(crate) fn respond(self, response: QueueResponse) -> bool {
+    pub fn respond(self, response: QueueResponse) -> bool {
         let (Self::Requester(sender) | Self::Consumer(_, sender)) = self else { return false };
         sender.send(response).is_ok()
     }
 
     /// Reports that a queue has stored `count` messages, except those at the `rejected` positions: (first, count).
-    pub(crate) fn report(mut self, count: u32, rejected: &[(u32, u32)]) {
+    pub fn report(mut self, count: u32, rejected: &[(u32, u32)]) {
         if !rejected.is_empty() {
             self.split_off(count, rejected).complete(false);
         }
@@ -386,7 +386,7 @@ impl ReplyTo {
     }
 
     /// Reports the same result for all messages.
-    pub(crate) fn complete(self, is_stored: bool) {
+    pub fn complete(self, is_stored: bool) {
         match self {
             Self::Publisher(client, confirm) if !confirm.ranges.is_empty() => {
                 client.mailbox.push(ClientInput::Confirmed(confirm, is_stored));
@@ -404,7 +404,7 @@ impl ReplyTo {
     }
 
     /// Reports why a mandatory publish will be returned. That takes effect only with the confirm that follows.
-    pub(crate) fn report_failure(&self, failure: Failure) {
+    pub fn report_failure(&self, failure: Failure) {
         if let Self::Publisher(client, PendingConfirms { channel: None, ranges }) = self
             && let [(number, _)] = ranges[..]
         {
@@ -413,7 +413,7 @@ impl ReplyTo {
     }
 
     /// Reports that the queue of a publish no longer exists.
-    pub(crate) fn report_gone(self, queue: QueueId, batch: Batch) {
+    pub fn report_gone(self, queue: QueueId, batch: Batch) {
         match self {
             Self::Publisher(client, confirm) => {
                 client.mailbox.push(ClientInput::QueueGone(Box::new(UnplacedBatch {
@@ -427,14 +427,14 @@ impl ReplyTo {
     }
 
     /// Notes that the request may have reached its queue, although it is about to fail.
-    pub(crate) fn mark_in_doubt(&self) {
+    pub fn mark_in_doubt(&self) {
         if let Self::Tickets(tickets) = self {
             tickets.iter().flatten().for_each(|ticket| ticket.mark_in_doubt());
         }
     }
 
     /// Returns the dead letters at these positions of a batch to their sources, because `target` has not stored them.
-    pub(crate) fn refuse_dead_letters(&mut self, target: QueueId, batch: &Batch, positions: &[(u32, u32)]) {
+    pub fn refuse_dead_letters(&mut self, target: QueueId, batch: &Batch, positions: &[(u32, u32)]) {
         // Only the messages of transfers have a source to return to.
         let Self::Tickets(tickets) = self else { return };
         if positions.is_empty() {
@@ -453,7 +453,7 @@ impl ReplyTo {
     }
 
     /// Removes and returns the part for some of `count` messages. The positions are ascending: (first, count).
-    pub(crate) fn split_off(&mut self, count: u32, positions: &[(u32, u32)]) -> Self {
+    pub fn split_off(&mut self, count: u32, positions: &[(u32, u32)]) -> Self {
         match self {
             Self::Publisher(client, confirm) => {
                 let (kept, removed) = confirm.clone().split(count, positions);
@@ -470,21 +470,21 @@ impl ReplyTo {
     }
 
     /// Whether a requester still waits for a response.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub fn is_waiting(&self) -> bool {
         matches!(self, Self::Requester(sender) | Self::Consumer(_, sender) if !sender.is_closed())
     }
 }
 
 /// A response that may not have arrived yet.
 #[derive(Debug)]
-pub(crate) enum PendingResponse {
+pub enum PendingResponse {
     Waiting(oneshot::Receiver<QueueResponse>),
     Ready(QueueResponse),
 }
 
 impl PendingResponse {
     /// Returns the response if it has arrived.
-    pub(crate) fn get(&mut self) -> Option<QueueResponse> {
+    pub fn get(&mut self) -> Option<QueueResponse> {
         match self {
             Self::Ready(response) => return Some(response.clone()),
             Self::Waiting(receiver) => match receiver.try_recv() {
@@ -496,7 +496,7 @@ impl PendingResponse {
     }
 
     /// Like [`Self::get`], but wakes the task when the response arrives.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<QueueResponse> {
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<QueueResponse> {
         if let Self::Waiting(receiver) = self {
             let response = std::task::ready!(Pin::new(receiver).poll(cx));
             *self = Self::Ready(response.unwrap_or(QueueResponse::Unavailable));
@@ -504,7 +504,7 @@ impl PendingResponse {
         self.get().map_or(Poll::Pending, Poll::Ready)
     }
 
-    pub(crate) async fn wait(self) -> QueueResponse {
+    pub async fn wait(self) -> QueueResponse {
         match self {
             Self::Waiting(receiver) => receiver.await.unwrap_or(QueueResponse::Unavailable),
             Self::Ready(response) => response,

@@ -45,7 +45,7 @@ impl Shared {
 
 /// Returns a query with the node's limit for steps. It accepts internal exchanges, which clients must not use.
 #[inline]
-pub(crate) fn route_query<'a>(
+pub fn route_query<'a>(
     config: &Config,
     vhost: &'a str,
     exchange: &'a str,
@@ -69,7 +69,7 @@ pub(crate) fn route_internal(
 }
 
 /// Describes [`RouteError::TooManySteps`](warren_broker::topology::RouteError::TooManySteps).
-pub(crate) fn too_many_steps(config: &Config, vhost: &str, exchange: &str) -> String {
+pub fn too_many_steps(config: &Config, vhost: &str, exchange: &str) -> String {
     let max = config.limits.routing_steps_max;
     format!(
         "routing a message of exchange '{exchange}' in vhost '{vhost}' takes more than {max} steps \

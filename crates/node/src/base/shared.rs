@@ -33,51 +33,51 @@ use super::shutdown::{Shutdown, shutdown_error};
 use super::statistics::{FailureRecorder, Statistics};
 
 /// Shard number of the topology's records in the log. The shards with queues start at 1.
-pub(crate) const METADATA_SHARD: u16 = 0;
+pub const METADATA_SHARD: u16 = 0;
 /// Shard number of the transactions' records in the log.
-pub(crate) const TRANSACTIONS_SHARD: u16 = u16::MAX;
+pub const TRANSACTIONS_SHARD: u16 = u16::MAX;
 
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub struct Shared {
     /// The configuration at startup.
-    pub(crate) config: Arc<Config>,
+    pub config: Arc<Config>,
     /// The current configuration, for settings that can change without a restart
     /// ([`warren_config::ConfigChange::is_reloadable`]).
-    pub(crate) live_config: ArcSwap<Config>,
-    pub(crate) clock: Clock,
+    pub live_config: ArcSwap<Config>,
+    pub clock: Clock,
     /// Version of the data directory. Simulated nodes have none.
-    pub(crate) format_file: OnceLock<Arc<FormatFile>>,
-    pub(crate) current_topology: Arc<CurrentTopology>,
+    pub format_file: OnceLock<Arc<FormatFile>>,
+    pub current_topology: Arc<CurrentTopology>,
     /// `None` for a single node.
-    pub(crate) cluster: Option<Arc<ClusterState>>,
-    pub(crate) queues: Arc<QueueMailboxes>,
-    pub(crate) metadata: Arc<Mailbox<MetadataInput>>,
-    pub(crate) transactions: Arc<Mailbox<TransactionInput>>,
-    pub(crate) metadata_sync: MetadataSync,
-    pub(crate) connections: Arc<Connections>,
-    pub(crate) resources: Arc<Resources>,
-    pub(crate) events: Events,
-    pub(crate) hold: Hold,
+    pub cluster: Option<Arc<ClusterState>>,
+    pub queues: Arc<QueueMailboxes>,
+    pub metadata: Arc<Mailbox<MetadataInput>>,
+    pub transactions: Arc<Mailbox<TransactionInput>>,
+    pub metadata_sync: MetadataSync,
+    pub connections: Arc<Connections>,
+    pub resources: Arc<Resources>,
+    pub events: Events,
+    pub hold: Hold,
     /// Queues, groups and tasks that need an operator.
-    pub(crate) stopped_parts: StoppedParts,
-    pub(crate) statistics: Arc<Statistics>,
-    pub(crate) failures: FailureRecorder,
-    pub(crate) shutdown: Shutdown,
+    pub stopped_parts: StoppedParts,
+    pub statistics: Arc<Statistics>,
+    pub failures: FailureRecorder,
+    pub shutdown: Shutdown,
     pub(super) growth_locks: GrowthLocks,
     next_id: AtomicU64,
 }
 
 impl Shared {
     /// Creates a single node with a recovered topology.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     #[must_use]
-    pub(crate) fn single_node(config: Config, clock: Clock, topology: Topology, shards: u16) -> Self {
+    pub fn single_node(config: Config, clock: Clock, topology: Topology, shards: u16) -> Self {
         Self::new(config, clock, topology, MailboxLayout::single_node(shards), None)
     }
 
     /// Creates the state with a recovered topology.
     #[must_use]
-    pub(crate) fn new(
+    pub fn new(
         config: Config,
         clock: Clock,
         topology: Topology,
@@ -125,12 +125,12 @@ impl Shared {
     }
 
     /// Returns the topology as it is now. Later changes do not appear in it, and do not wait for it.
-    pub(crate) fn topology(&self) -> Arc<Topology> {
+    pub fn topology(&self) -> Arc<Topology> {
         self.current_topology.snapshot()
     }
 
     /// Waits until the topology fulfils a condition, or the node stops.
-    pub(crate) async fn await_topology(&self, condition: impl Fn(&Topology) -> bool) {
+    pub async fn await_topology(&self, condition: impl Fn(&Topology) -> bool) {
         tokio::select! {
             biased;
             () = self.current_topology.until(condition) => {}
@@ -139,8 +139,8 @@ impl Shared {
     }
 
     /// Changes the topology without a metadata task.
-    #[cfg(test)]
-    pub(crate) fn change_topology<T>(&self, change: impl FnOnce(&mut Topology) -> T) -> T {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn change_topology<T>(&self, change: impl FnOnce(&mut Topology) -> T) -> T {
         let mut draft = self.current_topology.draft();
         let result = change(&mut draft);
         self.current_topology.publish(Arc::new(draft), || {});
@@ -148,32 +148,32 @@ impl Shared {
     }
 
     /// Returns the current version of the topology. Cached routes of other versions are invalid.
-    pub(crate) fn topology_version(&self) -> u64 {
+    pub fn topology_version(&self) -> u64 {
         self.current_topology.version()
     }
 
     /// Starts the IDs of connections and consumers in the range reserved for this run of a cluster node.
-    pub(crate) fn use_ids_of_run(&self, node: NodeId, run: RunNumber) {
+    pub fn use_ids_of_run(&self, node: NodeId, run: RunNumber) {
         self.next_id.store(connection_id_base(node, run) + 1, Ordering::Relaxed);
     }
 
     /// Returns a new ID for a connection or consumer; never 0.
-    pub(crate) fn next_id(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Returns a node's name for display.
-    pub(crate) fn node_name(&self, node: NodeId) -> String {
+    pub fn node_name(&self, node: NodeId) -> String {
         node_name(&self.config, self.cluster.as_deref(), node)
     }
 
     /// Returns the name of the cluster. That of the node stands in until the first start has generated one.
-    pub(crate) fn cluster_name(&self) -> String {
+    pub fn cluster_name(&self) -> String {
         self.topology().cluster_name().unwrap_or_else(|| self.config.node.name.clone())
     }
 
     /// Returns the current value of `memory.vhost_bytes`.
-    pub(crate) fn vhost_bytes_max(&self) -> usize {
+    pub fn vhost_bytes_max(&self) -> usize {
         self.resources.vhost_bytes_max(&self.live_config.load())
     }
 
@@ -184,7 +184,7 @@ impl Shared {
     }
 
     /// Returns whether this node knows all declarations that were confirmed before `now_ms`.
-    pub(crate) fn is_up_to_date(&self, now_ms: u64) -> bool {
+    pub fn is_up_to_date(&self, now_ms: u64) -> bool {
         self.cluster.as_ref().is_none_or(|cluster| cluster.is_up_to_date(now_ms))
     }
 
@@ -193,11 +193,7 @@ impl Shared {
     ///
     /// # Errors
     /// If the topology rejects the command; 541 if the node is stopping.
-    pub(crate) async fn apply(
-        &self,
-        user: &str,
-        command: topology::Command,
-    ) -> Result<AppliedCommand, AmqpError> {
+    pub async fn apply(&self, user: &str, command: topology::Command) -> Result<AppliedCommand, AmqpError> {
         self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
         self.admit_declaration(&command)?;
@@ -228,7 +224,7 @@ impl Shared {
     }
 
     /// Waits until the log of the topology is synced up to `index`. Returns false if the node stops before.
-    pub(crate) async fn wait_for_metadata_sync(&self, index: Option<u64>) -> bool {
+    pub async fn wait_for_metadata_sync(&self, index: Option<u64>) -> bool {
         let Some(index) = index else { return true };
         tokio::select! {
             biased;

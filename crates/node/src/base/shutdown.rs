@@ -11,7 +11,7 @@ use super::inputs::ClientInput;
 
 /// Begins the stop, and lets tasks wait for it. Clones share their state.
 #[derive(Clone, Debug)]
-pub(crate) struct Shutdown {
+pub struct Shutdown {
     has_begun: Arc<SetOnce<()>>,
     connections: Arc<Connections>,
 }
@@ -21,19 +21,19 @@ impl Shutdown {
         Self { has_begun: Arc::default(), connections }
     }
 
-    pub(crate) fn begin(&self) {
+    pub fn begin(&self) {
         // Fails if the shutdown has begun already.
         let _ = self.has_begun.set(());
         // A client that registers later checks the flag itself.
         self.connections.notify_all(|| ClientInput::Stopping);
     }
 
-    pub(crate) fn has_begun(&self) -> bool {
+    pub fn has_begun(&self) -> bool {
         self.has_begun.initialized()
     }
 
     /// Waits for the start of the shutdown.
-    pub(crate) async fn begun(&self) {
+    pub async fn begun(&self) {
         self.has_begun.wait().await;
     }
 }

@@ -4,10 +4,10 @@ use tokio::sync::Notify;
 
 /// Belongs to some state, whose owner raises it after each change that a task may wait for.
 #[derive(Debug, Default)]
-pub(crate) struct Signal(Notify);
+pub struct Signal(Notify);
 
 impl Signal {
-    pub(crate) fn raise(&self) {
+    pub fn raise(&self) {
         self.0.notify_waiters();
     }
 
@@ -17,7 +17,7 @@ impl Signal {
     }
 
     /// Waits until `condition` holds.
-    pub(crate) async fn until(&self, mut condition: impl FnMut() -> bool) {
+    pub async fn until(&self, mut condition: impl FnMut() -> bool) {
         loop {
             // Created before the check, so that a change between the check and the wait is not missed.
             let raised = self.0.notified();

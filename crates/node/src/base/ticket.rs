@@ -10,14 +10,14 @@ use warren_broker::exit::Exit;
 use warren_broker::ids::QueueId;
 use warren_broker::topology::QueueEntry;
 use warren_broker::undeliverable::{ObjectName, Reason};
+use warren_platform::sync::lock;
 
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
-use crate::lock;
 
 /// Identifies a transfer at its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// The queue keeps the message with this number until the transfer is complete, and then counts this exit.
     Queue(QueueId, u64, Exit),
     /// The dead letter of a publish that a full queue has refused. Its publisher has got a nack and waits no longer.
@@ -29,7 +29,7 @@ pub(crate) enum Origin {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TransferOutcome {
+pub enum TransferOutcome {
     /// All targets have stored the message.
     Stored,
     /// A target was full, was deleted, or could not be reached.
@@ -44,7 +44,7 @@ pub(crate) enum TransferOutcome {
 /// at every moment at least one log has the message. A ticket is never completed by being dropped: without a report the
 /// source keeps the message, and sends it again after a restart or an election.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub struct Ticket {
     source: Arc<Mailbox<ShardInput>>,
     origin: Origin,
     /// The queue whose shard takes back the message if a target refuses it, even after the queue's deletion.
@@ -62,7 +62,7 @@ pub(crate) struct Ticket {
 
 /// A dead letter that a target has not stored. That target is still pending on the ticket.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub struct Refusal {
     pub(crate) sender: Arc<QueueEntry>,
     pub(crate) ticket: Arc<Ticket>,
     pub(crate) target: QueueId,
@@ -73,16 +73,16 @@ pub(crate) struct Refusal {
 
 /// The copy of a routed message that one target lacks, and for which no source waits. A shard keeps it as undeliverable.
 #[derive(Debug)]
-pub(crate) struct MissingCopy {
-    pub(crate) vhost: Arc<str>,
+pub struct MissingCopy {
+    pub vhost: Arc<str>,
     /// See [`Undeliverable::source`](warren_broker::undeliverable::Undeliverable::source).
-    pub(crate) source: ObjectName,
-    pub(crate) target: QueueId,
-    pub(crate) target_name: ObjectName,
-    pub(crate) reason: Reason,
+    pub source: ObjectName,
+    pub target: QueueId,
+    pub target_name: ObjectName,
+    pub reason: Reason,
     /// The copy is never dropped, and the broker retries it by itself.
-    pub(crate) is_at_least_once: bool,
-    pub(crate) record: Bytes,
+    pub is_at_least_once: bool,
+    pub record: Bytes,
 }
 
 impl MissingCopy {
@@ -102,12 +102,12 @@ impl MissingCopy {
 
 impl Ticket {
     /// Creates a ticket for one target.
-    pub(crate) fn new(source: &Arc<Mailbox<ShardInput>>, origin: Origin) -> Arc<Self> {
+    pub fn new(source: &Arc<Mailbox<ShardInput>>, origin: Origin) -> Arc<Self> {
         Self::with_sender(source, origin, None, false)
     }
 
     /// Creates a ticket for one target. With a `sender`, a refusal arrives as [`ShardInput::Refused`].
-    pub(crate) fn with_sender(
+    pub fn with_sender(
         source: &Arc<Mailbox<ShardInput>>,
         origin: Origin,
         sender: Option<Arc<QueueEntry>>,
@@ -134,16 +134,16 @@ impl Ticket {
         }
     }
 
-    pub(crate) fn sender(&self) -> Option<&QueueEntry> {
+    pub fn sender(&self) -> Option<&QueueEntry> {
         self.sender.as_deref()
     }
 
-    pub(crate) fn is_at_least_once(&self) -> bool {
+    pub fn is_at_least_once(&self) -> bool {
         self.is_at_least_once
     }
 
     /// Replaces one pending target by this number of targets, at least one.
-    pub(crate) fn split_target(&self, targets: usize) {
+    pub fn split_target(&self, targets: usize) {
         let more = u32::try_from(targets.saturating_sub(1)).unwrap_or(u32::MAX);
         self.pending_targets.fetch_add(more, Ordering::AcqRel);
     }
@@ -168,21 +168,21 @@ impl Ticket {
     }
 
     /// Makes the outcome of a refusal [`TransferOutcome::InDoubt`].
-    pub(crate) fn mark_in_doubt(&self) {
+    pub fn mark_in_doubt(&self) {
         self.is_in_doubt.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_refused(&self) -> bool {
+    pub fn is_refused(&self) -> bool {
         self.is_refused.load(Ordering::Acquire)
     }
 
     /// A full target dead-letters the message instead of storing it, and stays pending until then.
-    pub(crate) fn mark_passed_on(&self) {
+    pub fn mark_passed_on(&self) {
         self.is_passed_on.store(true, Ordering::Release);
     }
 
     /// Whether the target's own log lacks the message.
-    pub(crate) fn has_missed_target(&self) -> bool {
+    pub fn has_missed_target(&self) -> bool {
         self.is_refused() || self.is_passed_on.load(Ordering::Acquire)
     }
 
@@ -192,12 +192,12 @@ impl Ticket {
     }
 
     /// One target has not stored a dead letter with this record, and will not pass it on.
-    pub(crate) fn refuse(self: Arc<Self>, target: QueueId, record: Bytes) {
+    pub fn refuse(self: Arc<Self>, target: QueueId, record: Bytes) {
         self.send_back(target, false, record);
     }
 
     /// Returns a dead letter to its sender, which keeps it until this unavailable target is back.
-    pub(crate) fn set_aside(self: Arc<Self>, target: QueueId, record: Bytes) {
+    pub fn set_aside(self: Arc<Self>, target: QueueId, record: Bytes) {
         self.send_back(target, true, record);
     }
 
@@ -224,7 +224,7 @@ impl Ticket {
     }
 
     /// One target has stored the message, or has refused it for good.
-    pub(crate) fn target_done(&self) {
+    pub fn target_done(&self) {
         if self.pending_targets.fetch_sub(1, Ordering::AcqRel) == 1 {
             let outcome = match self.is_refused() {
                 false => TransferOutcome::Stored,

@@ -11,7 +11,7 @@ use super::clock::Clock;
 /// The timer of one task. It may fire too early but never too late, so the task must check the time when it
 /// wakes.
 #[derive(Debug, Default)]
-pub(crate) struct Timer {
+pub struct Timer {
     sleep: Option<Pin<Box<Sleep>>>,
     /// The deadline of `sleep`, see [`Clock::running_ms_at`].
     running_ms: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Timer {
 impl Timer {
     /// Becomes ready at `at_ms`, a time of the node. The task is also woken at an earlier deadline that it has requested before.
     #[inline]
-    pub(crate) fn poll(&mut self, clock: &Clock, at_ms: Option<u64>, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn poll(&mut self, clock: &Clock, at_ms: Option<u64>, cx: &mut Context<'_>) -> Poll<()> {
         let Some(at_ms) = at_ms else { return Poll::Pending };
         let running_ms = clock.running_ms_at(at_ms);
         if self.running_ms <= running_ms && self.sleep.as_ref().is_some_and(|sleep| !sleep.is_elapsed()) {
@@ -30,7 +30,7 @@ impl Timer {
     }
 
     /// Moves the deadline later at once, for a task whose timer would otherwise wake it for nothing each time.
-    pub(crate) fn postpone(&mut self, clock: &Clock, at_ms: u64) {
+    pub fn postpone(&mut self, clock: &Clock, at_ms: u64) {
         let running_ms = clock.running_ms_at(at_ms);
         if self.running_ms < running_ms {
             // The next poll restarts the timer.

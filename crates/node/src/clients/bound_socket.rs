@@ -12,7 +12,7 @@ const BACKLOG: u32 = 1024;
 /// A TCP socket that does not accept connections yet. Connecting fails, so probes and load balancers see that
 /// the node is not ready.
 #[derive(Debug)]
-pub(crate) struct BoundSocket {
+pub struct BoundSocket {
     socket: TcpSocket,
     address: SocketAddr,
 }
@@ -20,7 +20,7 @@ pub(crate) struct BoundSocket {
 impl BoundSocket {
     /// # Errors
     /// If the address is in use or not available on this machine.
-    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         // Allows a restart while connections of the previous process are still closing.
         socket.set_reuseaddr(true)?;
@@ -29,7 +29,7 @@ impl BoundSocket {
     }
 
     /// Returns the bound address, with the port that the system has chosen if none was given.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -37,7 +37,7 @@ impl BoundSocket {
     ///
     /// # Errors
     /// If another process has started to listen on the address in the meantime.
-    pub(crate) fn listen(self) -> io::Result<TcpListener> {
+    pub fn listen(self) -> io::Result<TcpListener> {
         self.socket.listen(BACKLOG)
     }
 }
@@ -45,7 +45,7 @@ impl BoundSocket {
 /// The node cannot listen on an address. The text is the setting that changes it.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {0}: {reason}", reason = listen_reason(.1, .2))]
-pub struct ListenError(pub(crate) SocketAddr, pub(crate) &'static str, pub(crate) io::Error);
+pub struct ListenError(pub SocketAddr, pub &'static str, pub io::Error);
 
 fn listen_reason(setting: &str, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::AddrInUse {

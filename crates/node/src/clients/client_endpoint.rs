@@ -11,30 +11,30 @@ use crate::base::tls::TlsSession;
 
 /// Addresses and transport of a client connection.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientEndpoint {
+pub struct ClientEndpoint {
     /// Address of the client, also behind a proxy.
-    pub(crate) peer: SocketAddr,
+    pub peer: SocketAddr,
     /// Local address.
-    pub(crate) local: Option<SocketAddr>,
+    pub local: Option<SocketAddr>,
     /// TLS parameters and client certificate.
-    pub(crate) tls: Option<Arc<TlsSession>>,
-    pub(crate) is_websocket: bool,
+    pub tls: Option<Arc<TlsSession>>,
+    pub is_websocket: bool,
     /// The protocol that the port serves.
-    pub(crate) port: PortProtocol,
-    pub(crate) protocol: ClientProtocol,
+    pub port: PortProtocol,
+    pub protocol: ClientProtocol,
     /// The version that a translator has negotiated, or nothing.
-    pub(crate) version: Box<str>,
+    pub version: Box<str>,
     /// A browser may have connected for a web page of another host.
-    pub(crate) may_be_foreign_page: bool,
+    pub may_be_foreign_page: bool,
     /// A shovel of this node, which connects through a pipe.
-    pub(crate) is_shovel: bool,
+    pub is_shovel: bool,
     /// The user of a shovel that connects from inside this node and needs no password.
-    pub(crate) identity: Option<Box<Identity>>,
+    pub identity: Option<Box<Identity>>,
 }
 
 impl ClientEndpoint {
     /// Creates the endpoint of a direct TCP connection.
-    pub(crate) fn new(peer: SocketAddr, local: Option<SocketAddr>) -> Self {
+    pub fn new(peer: SocketAddr, local: Option<SocketAddr>) -> Self {
         Self {
             peer,
             local,
@@ -57,7 +57,7 @@ impl ClientEndpoint {
     }
 
     /// Returns the connection name as RabbitMQ's tools show it.
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         format!("{} -> {}", self.peer, self.local.unwrap_or(self.peer))
     }
 

@@ -26,7 +26,7 @@ use crate::clients::{Clients, connection};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the node stops. During a drain the port is closed, which is all that many load balancers check.
-pub(crate) async fn run(
+pub async fn run(
     clients: Arc<Clients>,
     mut listener: TcpListener,
     address: SocketAddr,

@@ -8,16 +8,16 @@
 //! - `client_endpoint`: the address and transport of a client
 //! - `bound_socket`, `http_listeners`: sockets for AMQP and HTTP; `control_socket`: HTTP without a login
 
-pub(crate) mod auth;
-pub(crate) mod bound_socket;
-pub(crate) mod client_endpoint;
-pub(crate) mod connection;
-pub(crate) mod control_socket;
-pub(crate) mod http_listeners;
-pub(crate) mod listener;
+pub mod auth;
+pub mod bound_socket;
+pub mod client_endpoint;
+pub mod connection;
+pub mod control_socket;
+pub mod http_listeners;
+pub mod listener;
 mod other_protocol;
-pub(crate) mod proxy;
-pub(crate) mod service;
+pub mod proxy;
+pub mod service;
 pub mod websocket;
 
 use std::sync::Arc;
@@ -31,19 +31,19 @@ use auth::Logins;
 
 /// The handle for the tasks that accept and serve clients.
 #[derive(Debug)]
-pub(crate) struct Clients {
-    pub(crate) shared: Arc<Shared>,
+pub struct Clients {
+    pub shared: Arc<Shared>,
     /// For large messages, whose bodies are written before they go to their queues.
     log: Option<LogHandle>,
-    pub(crate) logins: Logins,
+    pub logins: Logins,
     /// Every connection holds a slot. The configuration and the limit of open files determine their number.
-    pub(crate) slots: Arc<ConnectionSlots>,
+    pub slots: Arc<ConnectionSlots>,
     /// Connections with expensive routing or translating wait here, so that only about one of them for each thread is ready to run.
     busy_turns: Semaphore,
 }
 
 impl Clients {
-    pub(crate) fn new(shared: Arc<Shared>, log: Option<LogHandle>) -> Self {
+    pub fn new(shared: Arc<Shared>, log: Option<LogHandle>) -> Self {
         Self {
             log,
             logins: Logins::new(&shared.config),

@@ -24,7 +24,7 @@ const BATCHES_MAX: usize = 200;
 const BACKOFF_FACTOR_MAX: u64 = 32;
 
 /// Runs until the node stops.
-pub(crate) async fn run(shared: Arc<Shared>) {
+pub async fn run(shared: Arc<Shared>) {
     tokio::select! {
         biased;
         () = shared.shutdown.begun() => {}

@@ -89,7 +89,7 @@ impl Channels {
 }
 
 /// The threads of the cold store.
-pub(crate) struct ColdThreads {
+pub struct ColdThreads {
     channels: Channels,
     threads: Vec<JoinHandle<()>>,
 }
@@ -100,7 +100,7 @@ impl ColdThreads {
     ///
     /// # Errors
     /// When the system cannot start a thread.
-    pub(crate) fn start(
+    pub fn start(
         store: Arc<ColdStore>,
         relaxed_log: Option<LogHandle>,
         on_failure: impl Fn(StorageError) + Clone + Send + 'static,
@@ -129,17 +129,17 @@ impl ColdThreads {
     }
 
     /// Returns a link for a shard or, with an unused mailbox, for the metadata task.
-    pub(crate) fn link(&self, shard: Arc<Mailbox<ShardInput>>) -> ColdLink {
+    pub fn link(&self, shard: Arc<Mailbox<ShardInput>>) -> ColdLink {
         self.channels.link(shard)
     }
 
     /// Returns a link for checkpoints.
-    pub(crate) fn checkpoints(&self) -> CheckpointLink {
+    pub fn checkpoints(&self) -> CheckpointLink {
         CheckpointLink { channels: self.channels.clone() }
     }
 
     /// Lets the threads finish pending requests, and waits for them.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         let _ = self.channels.write.send(WriteRequest::Stop);
         let _ = self.channels.read.send(ReadRequest::Stop);
         let _ = self.channels.read_due.send(ReadRequest::Stop);
@@ -152,8 +152,8 @@ impl ColdThreads {
 }
 
 /// Executes the requests of both threads one by one, for the simulation.
-#[cfg(test)]
-pub(crate) struct SteppedColdThreads {
+#[cfg(any(test, feature = "testing"))]
+pub struct SteppedColdThreads {
     store: Arc<ColdStore>,
     writes: Receiver<WriteRequest>,
     reads: Receiver<ReadRequest>,
@@ -161,10 +161,10 @@ pub(crate) struct SteppedColdThreads {
     snapshots: std::cell::RefCell<Vec<snapshots::SimulatedSnapshot>>,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl SteppedColdThreads {
     /// Like [`ColdThreads::start`], without threads.
-    pub(crate) fn new(store: Arc<ColdStore>) -> (ColdThreads, Self) {
+    pub fn new(store: Arc<ColdStore>) -> (ColdThreads, Self) {
         let (write, writes) = channel();
         let (read, reads) = channel();
         let (read_due, due_reads) = channel();
@@ -176,7 +176,7 @@ impl SteppedColdThreads {
     }
 
     /// Executes the next write. Returns false if there is none.
-    pub(crate) fn write(&self) -> Result<bool, StorageError> {
+    pub fn write(&self) -> Result<bool, StorageError> {
         let snapshot = |request| {
             self.snapshots.borrow_mut().push(snapshots::SimulatedSnapshot::take(&self.store, request));
         };
@@ -184,7 +184,7 @@ impl SteppedColdThreads {
     }
 
     /// Executes the next read, of a snapshot or another request. Returns false if there is none.
-    pub(crate) fn read(&self) -> Result<bool, StorageError> {
+    pub fn read(&self) -> Result<bool, StorageError> {
         let mut snapshots = self.snapshots.borrow_mut();
         let is_read = snapshots.iter_mut().any(snapshots::SimulatedSnapshot::step);
         snapshots.retain(|snapshot| !snapshot.is_over());
@@ -199,29 +199,29 @@ impl SteppedColdThreads {
 }
 
 /// Link for checkpoints and compaction.
-pub(crate) struct CheckpointLink {
+pub struct CheckpointLink {
     channels: Channels,
 }
 
 impl CheckpointLink {
     /// Returns the size of deleted messages that may still take space on disk, in log and cold store.
-    pub(crate) fn deleted_bytes(&self) -> u64 {
+    pub fn deleted_bytes(&self) -> u64 {
         self.channels.deleted_bytes.load(Ordering::Relaxed)
     }
 
     /// Must be called before the checkpoint that frees their space.
-    pub(crate) fn reset_deleted_bytes(&self) {
+    pub fn reset_deleted_bytes(&self) {
         self.channels.deleted_bytes.store(0, Ordering::Relaxed);
     }
 
     /// Returns the store when it has all earlier writes, or `None` if it has failed.
-    pub(crate) async fn store_after_writes(&self) -> Option<Arc<ColdStore>> {
+    pub async fn store_after_writes(&self) -> Option<Arc<ColdStore>> {
         self.write(|store| Ok(Arc::clone(store))).await
     }
 
     /// Records the applied log indexes, waits until all writes are durable, and frees the space of deleted messages.
     /// Returns false if the store has failed.
-    pub(crate) async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
+    pub async fn flush(&self, applied: Vec<(u16, u64)>) -> bool {
         self.write(move |store| make_durable(store, &applied).and_then(|()| store.compact_deleted()))
             .await
             .is_some()
@@ -229,13 +229,13 @@ impl CheckpointLink {
 
     /// Like [`Self::flush`], but frees no space. A compaction can hold up all spilling for a second, and with it the
     /// publishers of full shards, so nothing that any client can cause with one request may start one.
-    pub(crate) async fn flush_without_compaction(&self, applied: Vec<(u16, u64)>) -> bool {
+    pub async fn flush_without_compaction(&self, applied: Vec<(u16, u64)>) -> bool {
         self.write(move |store| make_durable(store, &applied)).await.is_some()
     }
 
     /// Runs a function on the writer thread, after all earlier and before all later writes. An error ends the node. Returns
     /// `None` if the store has failed.
-    pub(crate) async fn write<T: Send + 'static>(
+    pub async fn write<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Arc<ColdStore>) -> Result<T, StorageError> + Send + 'static,
     ) -> Option<T> {
@@ -247,7 +247,7 @@ impl CheckpointLink {
     }
 
     /// Like [`ColdLink::read_in_background`], with a result. Returns `None` if the store has failed.
-    pub(crate) async fn read<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         &self,
         job: impl FnOnce(&ColdStore) -> T + Send + 'static,
     ) -> Option<T> {
@@ -263,7 +263,7 @@ impl CheckpointLink {
 }
 
 /// A task's link to the cold store. Writes are collected until [`Self::send`].
-pub(crate) struct ColdLink {
+pub struct ColdLink {
     shard: Arc<Mailbox<ShardInput>>,
     channels: Channels,
     batch: ColdBatch,
@@ -275,7 +275,7 @@ pub(crate) struct ColdLink {
 }
 
 impl ColdLink {
-    pub(crate) fn store_spilled(&mut self, queue: QueueId, chunks: Vec<ChunkWrite>) {
+    pub fn store_spilled(&mut self, queue: QueueId, chunks: Vec<ChunkWrite>) {
         for chunk in chunks {
             self.store_chunk(queue, chunk, true);
         }
@@ -298,47 +298,47 @@ impl ColdLink {
 
     /// Notes that messages of this size were deleted, so that their space is freed soon.
     #[inline]
-    pub(crate) fn count_deleted(&self, bytes: u64) {
+    pub fn count_deleted(&self, bytes: u64) {
         if bytes > 0 {
             self.channels.deleted_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn delete_chunk(&mut self, queue: QueueId, first: u64) {
+    pub fn delete_chunk(&mut self, queue: QueueId, first: u64) {
         self.batch.delete_chunk(queue.0, first);
     }
 
-    pub(crate) fn delete_queue(&mut self, queue: QueueId) {
+    pub fn delete_queue(&mut self, queue: QueueId) {
         self.batch.delete_queue_all(queue.0);
     }
 
     /// Returns the current batch, for rows of the topology.
-    pub(crate) fn batch(&mut self) -> &mut ColdBatch {
+    pub fn batch(&mut self) -> &mut ColdBatch {
         &mut self.batch
     }
 
     /// Returns a link for another mailbox.
-    pub(crate) fn for_mailbox(&self, shard: Arc<Mailbox<ShardInput>>) -> Self {
+    pub fn for_mailbox(&self, shard: Arc<Mailbox<ShardInput>>) -> Self {
         self.channels.link(shard)
     }
 
     /// Holds the collected writes back until [`Self::send_committed`] is called with this index. Returns
     /// false if there are none.
-    pub(crate) fn hold_until_committed(&mut self, index: u64) -> bool {
+    pub fn hold_until_committed(&mut self, index: u64) -> bool {
         let Some(writes) = self.take_writes() else { return false };
         self.uncommitted.push_back((index, writes));
         true
     }
 
     /// Sends the writes that were held back up to this index.
-    pub(crate) fn send_committed(&mut self, index: u64) {
+    pub fn send_committed(&mut self, index: u64) {
         for writes in take_up_to(&mut self.uncommitted, index) {
             let _ = self.channels.write.send(WriteRequest::Batch(writes));
         }
     }
 
     /// Sends the collected writes.
-    pub(crate) fn send(&mut self) {
+    pub fn send(&mut self) {
         if let Some(writes) = self.take_writes() {
             let _ = self.channels.write.send(WriteRequest::Batch(writes));
         }
@@ -357,7 +357,7 @@ impl ColdLink {
 
     /// Runs a function on the writer thread, after all earlier and before all later writes. It delays other
     /// writes, and an error ends the node.
-    pub(crate) fn run_after_writes(
+    pub fn run_after_writes(
         &self,
         job: impl FnOnce(&Arc<ColdStore>) -> Result<(), StorageError> + Send + 'static,
     ) {
@@ -366,7 +366,7 @@ impl ColdLink {
 
     /// Runs a function on the thread for due messages, for which no consumer of an ordinary queue waits. An error ends
     /// the node.
-    pub(crate) fn read_in_background(
+    pub fn read_in_background(
         &self,
         job: impl FnOnce(&ColdStore) -> Result<(), StorageError> + Send + 'static,
     ) {
@@ -375,24 +375,20 @@ impl ColdLink {
 
     /// Makes all earlier writes durable, then calls `then`. If the store fails, `then` is not called and the
     /// node ends.
-    pub(crate) fn flush(&self, then: impl FnOnce() + Send + 'static) {
+    pub fn flush(&self, then: impl FnOnce() + Send + 'static) {
         self.run_after_writes(|store| store.flush().map(|()| then()));
     }
 
     /// Takes a snapshot after all earlier writes. Each [`SnapshotLink::next`] causes one call of `on_piece`
     /// on another thread, until the last piece.
-    pub(crate) fn snapshot(
-        &self,
-        scope: SnapshotScope,
-        on_piece: impl Fn(Piece) + Send + 'static,
-    ) -> SnapshotLink {
+    pub fn snapshot(&self, scope: SnapshotScope, on_piece: impl Fn(Piece) + Send + 'static) -> SnapshotLink {
         let (link, request) = snapshots::SnapshotRequest::new(scope, Box::new(on_piece));
         let _ = self.channels.write.send(WriteRequest::Snapshot(request));
         link
     }
 
     /// Returns a link to restore a snapshot of another node. Delete the stored data of its queues first.
-    pub(crate) fn restore(&self) -> RestoreLink {
+    pub fn restore(&self) -> RestoreLink {
         RestoreLink::new(self.channels.write.clone())
     }
 
@@ -402,7 +398,7 @@ impl ColdLink {
     }
 
     /// Reads a chunk for a requester other than its queue.
-    pub(crate) fn read_chunk(&self, queue: QueueId, first: u64, reply_to: ReplyTo) {
+    pub fn read_chunk(&self, queue: QueueId, first: u64, reply_to: ReplyTo) {
         let _ = self.channels.read.send(ReadRequest::Browse(queue, first, reply_to));
     }
 
@@ -424,7 +420,7 @@ impl ColdLink {
 
 /// Adds a chunk to a batch. Returns false if only its descriptor was added, because its bytes are already
 /// stored.
-pub(crate) fn put_chunk(batch: &mut ColdBatch, queue: QueueId, chunk: ChunkWrite) -> bool {
+pub fn put_chunk(batch: &mut ColdBatch, queue: QueueId, chunk: ChunkWrite) -> bool {
     let ChunkWrite { first, descriptor, parts } = chunk;
     let mut parts = parts.into_iter();
     let Some(front) = parts.next() else {
@@ -541,11 +537,7 @@ fn execute_read(store: &ColdStore, read: ReadRequest) -> Result<bool, StorageErr
 }
 
 /// Reads a chunk. If it has several parts, they are joined. Returns `None` if it is deleted or damaged.
-pub(crate) fn read_chunk(
-    store: &ColdStore,
-    queue: QueueId,
-    first: u64,
-) -> Result<Option<Bytes>, StorageError> {
+pub fn read_chunk(store: &ColdStore, queue: QueueId, first: u64) -> Result<Option<Bytes>, StorageError> {
     let chunk = read_parts(first, |number| read_part(store, queue, number))?;
     if chunk.is_none() {
         // The store distinguishes the two cases, and counts the damage for metrics and health checks.

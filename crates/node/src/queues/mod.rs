@@ -12,13 +12,13 @@
 //!
 //! The thread that writes the log is in `storage/log`.
 
-pub(crate) mod cold;
+pub mod cold;
 pub(crate) mod commit;
-pub(crate) mod replay;
-pub(crate) mod restore;
-pub(crate) mod routed_transfers;
-pub(crate) mod shard;
-pub(crate) mod snapshots;
-pub(crate) mod spill;
-pub(crate) mod transactions;
-pub(crate) mod transfer;
+pub mod replay;
+pub mod restore;
+pub mod routed_transfers;
+pub mod shard;
+pub mod snapshots;
+pub mod spill;
+pub mod transactions;
+pub mod transfer;

@@ -13,7 +13,7 @@ use crate::base::containment::planted_panic;
 use crate::queues::shard::record;
 
 /// Access to the queues by ID.
-pub(crate) trait ReplayQueues {
+pub trait ReplayQueues {
     /// Changes a queue. Ignores queues that are not restored.
     ///
     /// # Errors
@@ -22,7 +22,7 @@ pub(crate) trait ReplayQueues {
 }
 
 #[derive(Debug)]
-pub(crate) enum ReplayError {
+pub enum ReplayError {
     /// The record does not change messages.
     NotAMessageRecord,
     Malformed,
@@ -36,7 +36,7 @@ impl From<StorageError> for ReplayError {
 }
 
 /// Replays one record. `read_batch` turns the messages in the payload into a batch.
-pub(crate) fn replay(
+pub fn replay(
     kind: u8,
     payload: &[u8],
     read_batch: &impl Fn(&[u8]) -> Option<Batch>,
@@ -57,7 +57,7 @@ pub(crate) fn replay(
 /// Follows the records with which a shard stops and starts. Only after a clean stop is it known which messages were
 /// never delivered, and need no flag `redelivered`.
 #[derive(Default)]
-pub(crate) struct CleanStop {
+pub struct CleanStop {
     /// Whether the last record of each shard is a clean stop.
     shards: BTreeMap<u16, bool>,
     delivered: BTreeMap<QueueId, (u16, Delivered)>,
@@ -65,7 +65,7 @@ pub(crate) struct CleanStop {
 
 impl CleanStop {
     /// Notes any record of a shard. Returns whether it is about a stop or a start, or `None` if it is malformed.
-    pub(crate) fn note(&mut self, shard: u16, kind: u8, payload: &[u8]) -> Option<bool> {
+    pub fn note(&mut self, shard: u16, kind: u8, payload: &[u8]) -> Option<bool> {
         self.shards.insert(shard, kind == record::CLEAN_STOP);
         if kind == record::DELIVERED {
             let (id, delivered) = record::read_delivered(payload)?;
@@ -78,7 +78,7 @@ impl CleanStop {
     }
 
     /// Returns the argument for [`Queue::finish_recovery`].
-    pub(crate) fn delivered(&self, id: QueueId) -> Option<&Delivered> {
+    pub fn delivered(&self, id: QueueId) -> Option<&Delivered> {
         let is_clean = self.shards.values().all(|is_clean| *is_clean);
         self.delivered.get(&id).filter(|_| is_clean).map(|(_, delivered)| delivered)
     }
@@ -86,7 +86,7 @@ impl CleanStop {
 
 /// Returns a function that reads the batches of a record in the node's log. Large messages, and those that several
 /// queues share, are not in its payload.
-pub(crate) fn batches_of_entry(entry: &Entry<'_>) -> impl Fn(&[u8]) -> Option<Batch> {
+pub fn batches_of_entry(entry: &Entry<'_>) -> impl Fn(&[u8]) -> Option<Batch> {
     |part| match entry.shared_body {
         Some(records) if part.is_empty() => Batch::parse(records.clone()),
         _ => Batch::parse(Bytes::copy_from_slice(part)),
@@ -95,6 +95,6 @@ pub(crate) fn batches_of_entry(entry: &Entry<'_>) -> impl Fn(&[u8]) -> Option<Ba
 
 /// Returns a function that reads batches from a payload without copying it. Queues must not keep them, because
 /// the payload may contain much more.
-pub(crate) fn batches_in(payload: &Bytes) -> impl Fn(&[u8]) -> Option<Batch> {
+pub fn batches_in(payload: &Bytes) -> impl Fn(&[u8]) -> Option<Batch> {
     |part| Some(Batch { has_excess_capacity: true, ..Batch::parse(payload.slice_ref(part))? })
 }

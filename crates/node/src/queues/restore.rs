@@ -20,7 +20,7 @@ pub(crate) fn declared_queue(cluster: Option<&ClusterState>, entry: &QueueEntry,
 }
 
 /// Loads a queue from the cold store: its row, if there is one, and its chunks.
-pub(crate) fn restore_queue(cold: &ColdStore, id: u64, row: Option<&[u8]>) -> Result<Queue, StorageError> {
+pub fn restore_queue(cold: &ColdStore, id: u64, row: Option<&[u8]>) -> Result<Queue, StorageError> {
     let mut queue = Queue::default();
     if let Some(row) = row {
         queue.restore_row(row).ok_or_else(|| damaged("the row", id))?;

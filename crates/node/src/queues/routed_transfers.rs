@@ -41,7 +41,7 @@ pub(crate) type Form<'a> = (&'a [TargetQueue], Message<'a>);
 
 /// The rows of the table in the module's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrived {
+pub enum Arrived {
     Everywhere,
     Partly,
     Nowhere,
@@ -51,7 +51,7 @@ pub(crate) enum Arrived {
 
 impl Arrived {
     /// Whether the source may settle the message.
-    pub(crate) fn has_left(self) -> bool {
+    pub fn has_left(self) -> bool {
         matches!(self, Self::Everywhere | Self::Partly)
     }
 }
@@ -63,7 +63,7 @@ enum Added {
     Refused,
 }
 
-pub(crate) struct RoutedTransfers {
+pub struct RoutedTransfers {
     transfers: TaskTransfers,
     messages: Vec<Added>,
     source: Source,
@@ -84,13 +84,13 @@ struct Copies {
 }
 
 impl RoutedTransfers {
-    pub(crate) fn new(source: Source, own_queue: Option<QueueRole>) -> Self {
+    pub fn new(source: Source, own_queue: Option<QueueRole>) -> Self {
         let transfers = TaskTransfers::new(source);
         Self { transfers, messages: Vec::new(), source, added_bytes: 0, refusal: None, own_queue }
     }
 
     /// Returns the reason and the remedy if the account of the vhost has refused a message.
-    pub(crate) fn refusal(&self) -> Option<String> {
+    pub fn refusal(&self) -> Option<String> {
         self.refusal.and_then(RefusalReason::remedy).map(str::to_owned)
     }
 
@@ -126,7 +126,7 @@ impl RoutedTransfers {
 
     /// Adds a message. `origin` is the queue or exchange that has it, and `copies` is [`batch::copies`].
     /// `is_late_copy` says that the other targets of the message have got it earlier.
-    pub(crate) fn add(
+    pub fn add(
         &mut self,
         shared: &Shared,
         origin: Option<&ObjectName>,
@@ -174,7 +174,7 @@ impl RoutedTransfers {
 
     /// Sends the messages, and returns for each where it has arrived. The arguments are those of
     /// [`TaskTransfers::outcomes`].
-    pub(crate) async fn store<F: Future<Output = ()>>(
+    pub async fn store<F: Future<Output = ()>>(
         self,
         shared: &Shared,
         interrupted: impl Fn() -> F,

@@ -10,18 +10,18 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use warren_broker::ids::QueueId;
+use warren_platform::sync::lock;
 use warren_platform::sync::mpsc::{Receiver, Sender, channel};
 use warren_platform::thread::JoinHandle;
 use warren_platform::{sometimes, thread};
 use warren_storage::{ColdStore, SnapshotRestore, SnapshotScope, StorageError};
 
 use crate::base::hold::KeptChunks;
-use crate::lock;
 use crate::queues::cold::{WriteRequest, read_parts};
 
 /// Result of a requested piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Piece {
+pub enum Piece {
     /// Data for [`RestoreLink::write`]. The order must be kept.
     Rows(Bytes),
     /// The snapshot is complete.
@@ -43,13 +43,13 @@ enum Demand {
 
 /// An outgoing snapshot. Dropping it aborts the snapshot.
 #[derive(Debug)]
-pub(crate) struct SnapshotLink {
+pub struct SnapshotLink {
     requests: Sender<Demand>,
 }
 
 impl SnapshotLink {
     /// Requests the next piece.
-    pub(crate) fn next(&self) {
+    pub fn next(&self) {
         // If the thread has ended, it has already reported that.
         let _ = self.requests.send(Demand::NextPiece);
     }
@@ -161,7 +161,7 @@ fn serve(
 }
 
 /// An incoming snapshot.
-pub(crate) struct RestoreLink {
+pub struct RestoreLink {
     write: Sender<WriteRequest>,
     restore: Arc<Mutex<SnapshotRestore>>,
 }
@@ -173,12 +173,12 @@ impl RestoreLink {
 
     /// Writes a piece after all previous writes. `then` is called with false if the piece is invalid or out
     /// of order; the snapshot must be aborted in this case. A failure of the store stops the node.
-    pub(crate) fn write(&self, piece: Bytes, then: impl FnOnce(bool) + Send + 'static) {
+    pub fn write(&self, piece: Bytes, then: impl FnOnce(bool) + Send + 'static) {
         self.run_after_writes(move |restore, store| restore.write(store, &piece), then);
     }
 
     /// Makes all previous writes durable. `then` is called with whether the snapshot is complete.
-    pub(crate) fn finish(&self, then: impl FnOnce(bool) + Send + 'static) {
+    pub fn finish(&self, then: impl FnOnce(bool) + Send + 'static) {
         sometimes!("a snapshot is received but not finished");
         self.run_after_writes(SnapshotRestore::finish, then);
     }
@@ -200,14 +200,14 @@ impl RestoreLink {
 }
 
 /// A snapshot without a thread. It is read completely at first, then handed out on request.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) struct SimulatedSnapshot {
     pieces: std::collections::VecDeque<Piece>,
     requested: Receiver<Demand>,
     on_piece: OnPiece,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl SimulatedSnapshot {
     pub(crate) fn take(store: &ColdStore, request: SnapshotRequest) -> Self {
         let read = || {

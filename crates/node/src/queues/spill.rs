@@ -30,7 +30,7 @@ const CHECKPOINT_ROUND_BYTES: usize = 4 * 1024 * 1024;
 const CHECKPOINT_QUEUE_BYTES: usize = 64;
 
 /// A queue, with its state as last counted in [`QueueMemory`] and as last written by a [`CheckpointWriter`].
-pub(crate) struct TrackedQueue {
+pub struct TrackedQueue {
     queue: Queue,
     counted_bytes: usize,
     /// Whether the queue has a share of memory for its next messages, see [`QueueMemory::add_reader`].
@@ -43,7 +43,7 @@ pub(crate) struct TrackedQueue {
 }
 
 impl TrackedQueue {
-    pub(crate) fn new(queue: Queue) -> Self {
+    pub fn new(queue: Queue) -> Self {
         Self {
             queue,
             counted_bytes: 0,
@@ -54,7 +54,7 @@ impl TrackedQueue {
         }
     }
 
-    pub(crate) fn is_broken(&self) -> bool {
+    pub fn is_broken(&self) -> bool {
         self.is_broken
     }
 
@@ -63,7 +63,7 @@ impl TrackedQueue {
     }
 
     /// Returns `None` if the queue is broken, or breaks now. The next [`QueueMemory::update`] notes the panic.
-    pub(crate) fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> Option<T> {
+    pub fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> Option<T> {
         if self.is_broken {
             return None;
         }
@@ -72,7 +72,7 @@ impl TrackedQueue {
             .ok()
     }
 
-    pub(crate) fn into_inner(self) -> Queue {
+    pub fn into_inner(self) -> Queue {
         self.queue
     }
 
@@ -105,7 +105,7 @@ impl DerefMut for TrackedQueue {
 }
 
 /// The memory that the queues of a shard or a replica use for messages. It is a part of the node's budget.
-pub(crate) struct QueueMemory {
+pub struct QueueMemory {
     account: Account,
     grant: Grant,
     hot_bytes: usize,
@@ -130,7 +130,7 @@ pub(crate) struct QueueMemory {
 
 impl QueueMemory {
     /// `spilling` is the number of chunks that the previous owner of the queues is still spilling.
-    pub(crate) fn new(account: Account, spilling: usize) -> Self {
+    pub fn new(account: Account, spilling: usize) -> Self {
         Self {
             grant: account.report(0, 0),
             account,
@@ -150,7 +150,7 @@ impl QueueMemory {
 
     /// Reports the memory to the node's budget if it has changed enough. Returns whether the node exceeds the budget.
     #[inline]
-    pub(crate) fn check(&mut self, now_ms: u64) -> bool {
+    pub fn check(&mut self, now_ms: u64) -> bool {
         let is_quiet =
             *self.quiet_range.start() <= self.hot_bytes && self.hot_bytes <= *self.quiet_range.end();
         if !is_quiet {
@@ -161,22 +161,22 @@ impl QueueMemory {
 
     /// Reports the memory to the node's budget, and gets a new limit.
     #[inline(never)]
-    pub(crate) fn report(&mut self, now_ms: u64) {
+    pub fn report(&mut self, now_ms: u64) {
         let (bytes, step) = (self.hot_bytes, self.account.step_bytes());
         self.grant = self.account.report(bytes, now_ms);
         self.quiet_range = bytes.saturating_sub(step)..=(bytes + step).min(self.grant.limit_bytes);
     }
 
     #[inline]
-    pub(crate) fn take_garbage_bytes(&mut self) -> u64 {
+    pub fn take_garbage_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.garbage_bytes)
     }
 
-    pub(crate) fn hot_bytes(&self) -> usize {
+    pub fn hot_bytes(&self) -> usize {
         self.hot_bytes
     }
 
-    pub(crate) fn limit_bytes(&self) -> usize {
+    pub fn limit_bytes(&self) -> usize {
         self.grant.limit_bytes
     }
 
@@ -184,13 +184,13 @@ impl QueueMemory {
         self.hot_bytes > self.grant.limit_bytes
     }
 
-    pub(crate) fn spilling_chunks(&self) -> usize {
+    pub fn spilling_chunks(&self) -> usize {
         self.spilling
     }
 
     /// Counts the memory of a queue after a change.
     #[inline]
-    pub(crate) fn update(&mut self, id: QueueId, queue: &mut TrackedQueue) {
+    pub fn update(&mut self, id: QueueId, queue: &mut TrackedQueue) {
         // A broken queue cannot be spilled. If it counted, it could leave no memory for all others.
         let hot_bytes = if queue.is_broken {
             self.panics.extend(queue.panic.take().map(|reason| (id, reason)));
@@ -221,15 +221,15 @@ impl QueueMemory {
         );
     }
 
-    pub(crate) fn take_panics(&mut self) -> Vec<(QueueId, Box<str>)> {
+    pub fn take_panics(&mut self) -> Vec<(QueueId, Box<str>)> {
         std::mem::take(&mut self.panics)
     }
 
-    pub(crate) fn has_panics(&self) -> bool {
+    pub fn has_panics(&self) -> bool {
         !self.panics.is_empty()
     }
 
-    pub(crate) fn remove(&mut self, id: QueueId, queue: &TrackedQueue) {
+    pub fn remove(&mut self, id: QueueId, queue: &TrackedQueue) {
         self.readers -= usize::from(queue.is_reader);
         self.queue_changed(id, queue.counted_bytes, 0);
     }
@@ -276,14 +276,14 @@ impl QueueMemory {
     }
 
     /// Returns when [`Self::spill`] should be called next, which may be in the past.
-    pub(crate) fn next_spill_ms(&self) -> Option<u64> {
+    pub fn next_spill_ms(&self) -> Option<u64> {
         self.is_over_limit().then_some(self.next_spill_ms)
     }
 
     /// Brings the memory below its limit, beginning with the queues that use most. Under high pressure, the smaller ones
     /// follow in turns. Returns the queues that were asked, with their chunks. The caller writes the chunks, and reports
     /// each to [`Self::chunk_stored`].
-    pub(crate) fn spill(
+    pub fn spill(
         &mut self,
         slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
         pressure: fn(&Self) -> MemoryPressure,
@@ -326,7 +326,7 @@ impl QueueMemory {
     ///
     /// Spilling only the largest queues would be unfair to a busy one. A thousand forgotten backlogs of 40 KiB would keep
     /// their memory for good, while its backlog of 5 MiB went through the disk all day.
-    pub(crate) fn sweep(
+    pub fn sweep(
         &mut self,
         slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
         now_ms: u64,
@@ -379,7 +379,7 @@ impl QueueMemory {
     }
 
     /// Notes that the cold store has a chunk. A spilled one leaves memory. The queue may have been deleted.
-    pub(crate) fn chunk_stored(
+    pub fn chunk_stored(
         &mut self,
         slots: &mut Map<QueueId, impl AsMut<TrackedQueue>>,
         id: QueueId,
@@ -396,24 +396,24 @@ impl QueueMemory {
 }
 
 /// Writes all queues that exist at the start of a checkpoint, in several rounds.
-pub(crate) struct CheckpointWriter {
+pub struct CheckpointWriter {
     remaining: Vec<QueueId>,
 }
 
 impl CheckpointWriter {
-    pub(crate) fn new<S>(slots: &Map<QueueId, S>) -> Self {
+    pub fn new<S>(slots: &Map<QueueId, S>) -> Self {
         let mut remaining: Vec<_> = slots.keys().copied().collect();
         remaining.sort_unstable();
         Self { remaining }
     }
 
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.remaining.is_empty()
     }
 
     /// Adds the next changed queues to the writes of `cold`, and returns them and the broken ones. Queues without a
     /// row are skipped.
-    pub(crate) fn write_round<S: AsMut<TrackedQueue>>(
+    pub fn write_round<S: AsMut<TrackedQueue>>(
         &mut self,
         slots: &mut Map<QueueId, S>,
         has_row: impl Fn(&S) -> bool,

@@ -33,7 +33,7 @@ use crate::base::requests::{QueueResponse, ReplyTo};
 use crate::base::shared::{Shared, TRANSACTIONS_SHARD};
 
 /// State of the transactions task.
-pub(crate) struct Transactions {
+pub struct Transactions {
     shared: Arc<Shared>,
     log: LogHandle,
     /// The last log index that was assigned.
@@ -64,7 +64,7 @@ struct PendingCommit {
 
 impl Transactions {
     /// `index` is the last index in the log.
-    pub(crate) fn new(shared: Arc<Shared>, log: LogHandle, index: u64) -> Self {
+    pub fn new(shared: Arc<Shared>, log: LogHandle, index: u64) -> Self {
         Self {
             shared,
             log,
@@ -79,7 +79,7 @@ impl Transactions {
     }
 
     /// Runs until the runtime stops.
-    pub(crate) async fn run(mut self) {
+    pub async fn run(mut self) {
         let mailbox = Arc::clone(&self.shared.transactions);
         let mut inputs = Vec::new();
         loop {

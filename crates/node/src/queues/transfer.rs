@@ -33,7 +33,7 @@ use crate::base::resources::disk_budget;
 use crate::base::ticket::{MissingCopy, Origin, Ticket, TransferOutcome};
 
 /// A batch is closed at this size.
-pub(crate) const BATCH_BYTES: usize = 256 * 1024;
+pub const BATCH_BYTES: usize = 256 * 1024;
 
 /// Messages that have not been sent yet, in their order for each target.
 #[derive(Default)]
@@ -206,7 +206,7 @@ impl TransferBatch {
 }
 
 /// Transfers of a task that waits for them: add messages, then store them.
-pub(crate) struct TaskTransfers {
+pub struct TaskTransfers {
     source: Source,
     batches: TransferBatches,
     missing: Vec<(Box<MissingCopy>, Arc<Ticket>)>,
@@ -215,7 +215,7 @@ pub(crate) struct TaskTransfers {
 }
 
 impl TaskTransfers {
-    pub(crate) fn new(source: Source) -> Self {
+    pub fn new(source: Source) -> Self {
         Self {
             source,
             batches: TransferBatches::default(),
@@ -226,7 +226,7 @@ impl TaskTransfers {
     }
 
     /// Sets the source of the following messages. Another source begins a new batch.
-    pub(crate) fn set_source(&mut self, source: Source) {
+    pub fn set_source(&mut self, source: Source) {
         self.source = source;
     }
 
@@ -236,18 +236,18 @@ impl TaskTransfers {
     }
 
     /// Adds a message. Each target has an outcome of its own.
-    pub(crate) fn add(&mut self, targets: &[TargetQueue], message: &Message<'_>, copies: u32) {
+    pub fn add(&mut self, targets: &[TargetQueue], message: &Message<'_>, copies: u32) {
         let Self { source, batches, reports, outcomes, .. } = self;
         batches.add_with(*source, targets, message, copies, || Some(new_ticket(reports, outcomes)));
     }
 
     /// Adds a message whose target is the queue for undeliverable messages.
-    pub(crate) fn add_missing(&mut self, copy: MissingCopy) {
+    pub fn add_missing(&mut self, copy: MissingCopy) {
         self.missing.push((Box::new(copy), new_ticket(&self.reports, &mut self.outcomes)));
     }
 
     /// Like [`Self::outcomes`]. Returns for each target whether it has stored its message, so that the source may settle it.
-    pub(crate) async fn store(
+    pub async fn store(
         self,
         queues: &QueueMailboxes,
         interrupted: impl Future<Output = ()>,
@@ -259,7 +259,7 @@ impl TaskTransfers {
 
     /// Sends the messages, and returns the outcomes in the order in which they were added. `interrupted` ends the wait for
     /// capacity at once, and the wait for responses after `grace_period`.
-    pub(crate) async fn outcomes(
+    pub async fn outcomes(
         mut self,
         queues: &QueueMailboxes,
         interrupted: impl Future<Output = ()>,

@@ -4,14 +4,14 @@ use amq_protocol::protocol::{AMQPClass, basic, queue};
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use warren_broker::arguments::{QueueSettings, StreamConsumer};
-use warren_node::websocket::FrameDecoder;
-use warren_node::{decode_peer_bytes, read_proxy_header};
 use warren_protocol::connection::{Connection, Event, Limits};
 use warren_protocol::frame::{self, Head};
 use warren_protocol::inbound::{Inbound, Input};
 use warren_protocol::outbound::Outbound;
 use warren_protocol::server_frames::{RawFrame, ServerFrames};
 use warren_protocol::{method, negotiation};
+use warren_server::websocket::FrameDecoder;
+use warren_server::{decode_peer_bytes, read_proxy_header};
 
 pub(super) fn reads(input: &[u8]) -> std::slice::Chunks<'_, u8> {
     let (size, stream) = input.split_first().unwrap_or((&0, &[]));
@@ -110,7 +110,7 @@ pub(super) fn envelopes(input: &[u8]) {
             let length = decoder.decode(&mut read)?;
             payload.extend_from_slice(&read[..length]);
         }
-        Ok::<_, warren_node::websocket::FrameError>(payload)
+        Ok::<_, warren_server::websocket::FrameError>(payload)
     };
     assert_eq!(payload(reads(input)), payload(stream.chunks(usize::MAX)));
 }

@@ -10,9 +10,9 @@ use warren_broker::queue::{Effect, Options, Queue, QueueCommand, join_parts, rec
 use warren_broker::source::Source;
 use warren_broker::topology::{Change, Topology};
 use warren_broker::undeliverable::Undeliverable;
-use warren_node::SavedMessage;
 use warren_platform::control::Conditions;
 use warren_platform::{control, fs};
+use warren_server::SavedMessage;
 use warren_storage::{ColdOptions, ColdStore, Log, LogOptions, SnapshotRestore, SyncPolicy};
 
 const RECORD_HEADER_BYTES: usize = 24;

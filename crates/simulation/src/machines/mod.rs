@@ -44,7 +44,7 @@ fn definitions(setup: &Setup, node: NodeId, start: u32) -> Value {
     let mut file = json!({});
     if (node, start) == (0, 1) {
         // The usual hash of a new password would take longer than the rest of the run.
-        let hash = warren_node::rabbitmq_hash(USER).unwrap();
+        let hash = warren_server::rabbitmq_hash(USER).unwrap();
         file["users"] = json!([{"name": USER, "password_hash": hash, "tags": ["administrator"]}]);
         file["permissions"] =
             json!([{"user": USER, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}]);

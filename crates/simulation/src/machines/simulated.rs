@@ -17,9 +17,9 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use warren_config::{Config, EffectiveConfig, Overlay};
 use warren_management::{self as management, definitions};
-use warren_node::{FileLimits, HttpListeners, Node};
 pub(crate) use warren_platform::control::Report;
 use warren_platform::control::{self, Conditions, Crash, Host};
+use warren_server::{FileLimits, HttpListeners, Node};
 
 use super::{NEXT_VERSION, Port, name};
 use crate::scenario::{Fault, NodeId, Setup, TrapEffect};

@@ -150,7 +150,7 @@ impl<'a> Call<'a> {
 
     /// Returns whether the control socket is certainly closed, and not just forbidden or slow.
     pub(super) fn is_node_absent(&self) -> bool {
-        let connected = UnixStream::connect(warren_node::control_socket_path(self.data_dir.path()));
+        let connected = UnixStream::connect(warren_server::control_socket_path(self.data_dir.path()));
         connected
             .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
     }

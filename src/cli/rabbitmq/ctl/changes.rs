@@ -335,7 +335,7 @@ fn enable_feature_flag(call: &Call<'_>) -> Outcome {
 /// Needs no node, because definitions are written with it.
 fn hash_password(call: &Call<'_>) -> Outcome {
     call.announce("Will hash password {PASSWORD}");
-    let hash = warren_node::rabbitmq_hash(&call.password()?);
+    let hash = warren_server::rabbitmq_hash(&call.password()?);
     call.print_value(&hash.map_err(|error| CliError::usage(format!("no random numbers: {error}")))?);
     Ok(())
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use warren_broker::topology::QueueEntry;
 use warren_broker::undeliverable::Reason;
-use warren_node::{FoundMessage, MessageFilter, MessageSearch, MessageSource, QueueName};
+use warren_server::{FoundMessage, MessageFilter, MessageSearch, MessageSource, QueueName};
 
 use super::payload::{Encoding, JsonMessages, as_whole_number, number, properties_to_json};
 use super::source::Source;

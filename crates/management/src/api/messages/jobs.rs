@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use warren_node::{JobAction, JobSpec, JobStatus, MessageFilter, MessageSource, TransferDestination};
+use warren_server::{JobAction, JobSpec, JobStatus, MessageFilter, MessageSource, TransferDestination};
 
 use super::browse::read_filter;
 use super::payload::number;

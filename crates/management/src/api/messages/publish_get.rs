@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use serde_json::{Value, json};
 use warren_broker::channel::unacked::Settlement;
-use warren_node::{ControlError, FetchedMessage, GET_BYTES_MAX, Publication};
+use warren_server::{ControlError, FetchedMessage, GET_BYTES_MAX, Publication};
 
 use super::payload::{
     Encoding, JsonMessages, body_of, headers_of, number, properties_of, properties_to_json,

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use warren_broker::exchange::Steps;
 use warren_broker::rights::Right;
 use warren_broker::topology::{BindingEntry, Destination, RouteQuery, RouteStep};
-use warren_node::{ObjectKind, TapSpec, TappedMessage};
 use warren_protocol::properties::Properties;
 use warren_protocol::table;
+use warren_server::{ObjectKind, TapSpec, TappedMessage};
 
 use super::payload::{Encoding, properties_to_json};
 use crate::api::common::exchange_name;

@@ -4,7 +4,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
-use warren_node::{ControlError, MessageSource, QueueName};
+use warren_server::{ControlError, MessageSource, QueueName};
 
 use crate::api::queues::require_queue;
 use crate::http::{Api, ApiError, Caller};

@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::routing::{get, post};
 use serde_json::json;
-use warren_node::{MessageSource, QueueName};
+use warren_server::{MessageSource, QueueName};
 
 use super::{browse, jobs};
 use crate::http::{Api, ApiResult, ListQuery, ListScope};

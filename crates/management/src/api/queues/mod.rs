@@ -11,8 +11,8 @@ use axum::routing::{delete, get, post, put};
 use serde::Serialize;
 use serde_json::{Value, json};
 use warren_broker::topology::QueueEntry;
-use warren_node::QueueSpec;
-use warren_node::statistics::HistoryOf;
+use warren_server::QueueSpec;
+use warren_server::statistics::HistoryOf;
 
 use super::numbers::{Histories, reply_with_selected};
 use super::rights::Rights;

@@ -5,7 +5,7 @@ use axum::response::Response;
 use hyper::StatusCode;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-use warren_node::{GroupMember, GroupOverview};
+use warren_server::{GroupMember, GroupOverview};
 
 use crate::api::common::Object;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Caller, ObjectPath, reply};

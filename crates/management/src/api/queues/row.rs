@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use amq_protocol::types::FieldTable;
 use serde::{Serialize, Serializer};
-use warren_node::statistics::{HistoryOf, QueueStats};
-use warren_node::{QueueDetail, QueueInfo, Waiting};
+use warren_server::statistics::{HistoryOf, QueueStats};
+use warren_server::{QueueDetail, QueueInfo, Waiting};
 
 use crate::api::common::{ConnectionSummary, EMPTY_LIST, GarbageCollection, NULL, Object, Table};
 use crate::api::consumers::ConsumerRow;

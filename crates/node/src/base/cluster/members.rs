@@ -10,51 +10,51 @@ use warren_protocol::reply_code::ReplyCode;
 use super::placement::Placement;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClusterMembers {
+pub struct ClusterMembers {
     /// Random number chosen when the cluster was created.
-    pub(crate) cluster_id: u64,
+    pub cluster_id: u64,
     /// Number of groups that hold queues. It never changes.
-    pub(crate) groups: u16,
+    pub groups: u16,
     /// ID for the next node that joins. IDs are never reused.
-    pub(crate) next_node: NodeId,
-    pub(crate) nodes: BTreeMap<NodeId, MemberNode>,
+    pub next_node: NodeId,
+    pub nodes: BTreeMap<NodeId, MemberNode>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberNode {
+pub struct MemberNode {
     /// Unique in the cluster.
-    pub(crate) name: String,
+    pub name: String,
     /// Address for other nodes, as host and port.
-    pub(crate) peer_address: String,
+    pub peer_address: String,
     /// Address for clients.
-    pub(crate) client_address: String,
+    pub client_address: String,
     /// Number of the latest run that was up; 0 before the first start.
-    pub(crate) run: RunNumber,
-    pub(crate) is_up: bool,
+    pub run: RunNumber,
+    pub is_up: bool,
     /// The node is giving up its replicas and will then be removed.
-    pub(crate) is_leaving: bool,
-    pub(crate) placement: Placement,
+    pub is_leaving: bool,
+    pub placement: Placement,
     /// The node has found its disk much slower than those of the others. It leads no group.
-    pub(crate) has_slow_disk: bool,
+    pub has_slow_disk: bool,
 }
 
 impl ClusterMembers {
     /// Creates a cluster with one node.
-    pub(crate) fn create(cluster_id: u64, groups: u16, first: MemberNode) -> Self {
+    pub fn create(cluster_id: u64, groups: u16, first: MemberNode) -> Self {
         Self { cluster_id, groups, next_node: FIRST_NODE + 1, nodes: BTreeMap::from([(FIRST_NODE, first)]) }
     }
 
-    pub(crate) fn name(&self, node: NodeId) -> Option<&str> {
+    pub fn name(&self, node: NodeId) -> Option<&str> {
         self.nodes.get(&node).map(|member| member.name.as_str())
     }
 
     /// Returns whether the cluster considers the node available.
-    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+    pub fn is_up(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|member| member.is_up)
     }
 
     /// Adds a node and returns its ID.
-    pub(crate) fn add(&mut self, member: MemberNode, replaces: Option<NodeId>) -> Result<NodeId, AmqpError> {
+    pub fn add(&mut self, member: MemberNode, replaces: Option<NodeId>) -> Result<NodeId, AmqpError> {
         let same = self.nodes.iter().find(|(_, known)| known.name == member.name).map(|(number, _)| *number);
         if let Some(number) = same.filter(|number| Some(*number) != replaces) {
             let text = format!("node '{}' is already a member with ID {number}", member.name);
@@ -70,7 +70,7 @@ impl ClusterMembers {
         Ok(number)
     }
 
-    pub(crate) fn remove(&mut self, node: NodeId) -> Result<(), AmqpError> {
+    pub fn remove(&mut self, node: NodeId) -> Result<(), AmqpError> {
         self.get(node)?;
         if self.nodes.len() == 1 {
             return Err(precondition_failed("the last node of a cluster cannot be removed"));
@@ -79,7 +79,7 @@ impl ClusterMembers {
         Ok(())
     }
 
-    pub(crate) fn get(&mut self, node: NodeId) -> Result<&mut MemberNode, AmqpError> {
+    pub fn get(&mut self, node: NodeId) -> Result<&mut MemberNode, AmqpError> {
         self.nodes.get_mut(&node).ok_or_else(|| not_found(format!("no node with ID {node} in this cluster")))
     }
 }

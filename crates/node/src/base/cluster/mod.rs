@@ -3,8 +3,8 @@
 //! - `members`: the nodes
 //! - `placement`: zones, and the number of replicas that they allow
 
-pub(crate) mod members;
-pub(crate) mod placement;
+pub mod members;
+pub mod placement;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,6 +18,7 @@ use warren_broker::ids::{GroupId, Home, MailboxLayout, NodeId, QueueId};
 use warren_broker::queue::Queue;
 use warren_broker::topology::QueueEntry;
 use warren_config::Config;
+use warren_platform::sync::lock;
 
 use super::connections::replies::RemoteReply;
 use super::inputs::ShardInput;
@@ -25,12 +26,11 @@ use super::node_requests::EncodedResponse;
 use super::requests::Leadership;
 use crate::base::clock::Clock;
 use crate::base::signal::Signal;
-use crate::lock;
 use members::ClusterMembers;
 use tokio::sync::{oneshot, watch};
 
 /// The tasks of the groups on this node, as far as those that know nothing of Raft need them.
-pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
+pub trait LocalGroups: fmt::Debug + Send + Sync {
     /// Passes an input to the shard of a group. It is dropped unless this node leads the group.
     fn inspect(&self, group: GroupId, input: ShardInput);
     /// Asks a group to get the messages of a queue from another replica.
@@ -38,7 +38,7 @@ pub(crate) trait LocalGroups: fmt::Debug + Send + Sync {
 }
 
 /// The links to the other nodes, as far as tasks that know nothing of the transport need them.
-pub(crate) trait OtherNodes: fmt::Debug + Send + Sync {
+pub trait OtherNodes: fmt::Debug + Send + Sync {
     /// Returns whether there is a link to the node.
     fn is_linked(&self, node: NodeId) -> bool;
     /// Sends a direct reply to a channel on another node. The reply is lost if the link is down or
@@ -54,10 +54,10 @@ pub(crate) trait OtherNodes: fmt::Debug + Send + Sync {
 
 /// The nodes of a group.
 #[derive(Debug)]
-pub(crate) struct GroupNodes {
+pub struct GroupNodes {
     /// 0 if the group has no leader.
-    pub(crate) leader: NodeId,
-    pub(crate) members: Vec<NodeId>,
+    pub leader: NodeId,
+    pub members: Vec<NodeId>,
 }
 
 /// Returns a node's name for display. `cluster` is `None` for a single node.
@@ -67,7 +67,7 @@ pub(crate) fn node_name(config: &Config, cluster: Option<&ClusterState>, node: N
 }
 
 #[derive(Debug)]
-pub(crate) struct ClusterState {
+pub struct ClusterState {
     groups: Box<dyn LocalGroups>,
     other_nodes: Box<dyn OtherNodes>,
     /// Until this time, Unix milliseconds, this node knows all metadata whose declaration was confirmed.
@@ -82,27 +82,27 @@ pub(crate) struct ClusterState {
     /// For each remote mailbox, whether its home node is down or its group has no majority.
     outages: Vec<AtomicBool>,
     /// Raised at the start and the end of each of these outages.
-    pub(crate) outage_changed: Signal,
+    pub outage_changed: Signal,
     /// See [`Self::changes`].
     changes: watch::Sender<()>,
     /// The highest known term of each group, by its number.
     terms: Vec<AtomicU64>,
     /// Set from the first start of this node until all groups have their replicas.
-    pub(crate) is_forming: AtomicBool,
+    pub is_forming: AtomicBool,
     /// Number of this node's replicas that wait for a repair.
-    pub(crate) damaged_replicas: AtomicU64,
+    pub damaged_replicas: AtomicU64,
     /// Number of files with rescued messages (`rescue`).
-    pub(crate) rescued_files: AtomicU64,
+    pub rescued_files: AtomicU64,
     /// While this is set, all replicas of this node count as diverged, and accept no snapshot.
-    pub(crate) is_rescued: AtomicBool,
+    pub is_rescued: AtomicBool,
     /// Set when a replica has diverged, until `rescue` has noted that in its folder.
-    pub(crate) has_diverged: AtomicBool,
+    pub has_diverged: AtomicBool,
     /// Queues whose messages were recovered while their declarations were in a damaged part of the log.
     undeclared_queues: Mutex<BTreeMap<QueueId, Queue>>,
 }
 
 impl ClusterState {
-    pub(crate) fn new(
+    pub fn new(
         layout: MailboxLayout,
         groups: Box<dyn LocalGroups>,
         other_nodes: Box<dyn OtherNodes>,
@@ -129,7 +129,7 @@ impl ClusterState {
         }
     }
 
-    pub(crate) fn groups(&self) -> &dyn LocalGroups {
+    pub fn groups(&self) -> &dyn LocalGroups {
         &*self.groups
     }
 
@@ -139,23 +139,23 @@ impl ClusterState {
 
     /// Reports that stored messages of a queue cannot be read. Returns whether it belongs to a group, which then gets
     /// the messages from another replica. They must not be dropped in that case, or the replicas would differ.
-    pub(crate) fn report_unreadable(&self, queue: &QueueEntry) -> bool {
+    pub fn report_unreadable(&self, queue: &QueueEntry) -> bool {
         let Home::Group(group) = queue.home else { return false };
         self.groups.report_unreadable(group, queue.id);
         true
     }
 
     /// Returns the number of problems that make the health check fail, besides unreadable files.
-    pub(crate) fn damage_alarms(&self) -> u64 {
+    pub fn damage_alarms(&self) -> u64 {
         self.damaged_replicas.load(Ordering::Relaxed) + self.rescued_files.load(Ordering::Relaxed)
     }
 
     /// Keeps recovered queues until their declarations arrive from the other nodes.
-    pub(crate) fn keep_undeclared_queues(&self, queues: BTreeMap<QueueId, Queue>) {
+    pub fn keep_undeclared_queues(&self, queues: BTreeMap<QueueId, Queue>) {
         *lock(&self.undeclared_queues) = queues;
     }
 
-    pub(crate) fn undeclared_queues(&self) -> Vec<QueueId> {
+    pub fn undeclared_queues(&self) -> Vec<QueueId> {
         lock(&self.undeclared_queues).keys().copied().collect()
     }
 
@@ -164,32 +164,32 @@ impl ClusterState {
     }
 
     /// Returns whether this node knows all metadata whose declaration was confirmed before `now_ms`.
-    pub(crate) fn is_up_to_date(&self, now_ms: u64) -> bool {
+    pub fn is_up_to_date(&self, now_ms: u64) -> bool {
         now_ms < self.up_to_date_until_ms()
     }
 
     /// Waits until this node knows all metadata whose declaration was confirmed.
-    pub(crate) async fn up_to_date(&self, clock: &Clock) {
+    pub async fn up_to_date(&self, clock: &Clock) {
         self.renewed.until(|| self.is_up_to_date(clock.now_ms())).await;
     }
 
-    pub(crate) fn up_to_date_until_ms(&self) -> u64 {
+    pub fn up_to_date_until_ms(&self) -> u64 {
         self.up_to_date_until_ms.load(Ordering::Acquire)
     }
 
     /// Only the metadata task may call this.
-    pub(crate) fn set_up_to_date_until_ms(&self, until_ms: u64) {
+    pub fn set_up_to_date_until_ms(&self, until_ms: u64) {
         self.up_to_date_until_ms.store(until_ms, Ordering::Release);
         self.renewed.raise();
     }
 
     /// Returns whether this node is busy with committed changes of the metadata.
-    pub(crate) fn is_applying(&self) -> bool {
+    pub fn is_applying(&self) -> bool {
         self.is_applying.load(Ordering::Relaxed)
     }
 
     /// Only the metadata task may call this.
-    pub(crate) fn set_applying(&self, is_applying: bool) {
+    pub fn set_applying(&self, is_applying: bool) {
         self.is_applying.store(is_applying, Ordering::Relaxed);
     }
 
@@ -200,7 +200,7 @@ impl ClusterState {
     }
 
     /// Only the queue client of this mailbox may call this.
-    pub(crate) fn set_dead_letter_backlog(&self, mailbox: u16, is_full: bool) {
+    pub fn set_dead_letter_backlog(&self, mailbox: u16, is_full: bool) {
         if let Some(full) = self.dead_letter_backlogs.get(usize::from(mailbox))
             && full.swap(is_full, Ordering::AcqRel)
             && !is_full
@@ -214,12 +214,12 @@ impl ClusterState {
     }
 
     /// Returns whether the queues behind this mailbox are unavailable, for longer than an election takes.
-    pub(crate) fn has_outage(&self, mailbox: u16) -> bool {
+    pub fn has_outage(&self, mailbox: u16) -> bool {
         self.outages.get(usize::from(mailbox)).is_some_and(|it| it.load(Ordering::Acquire))
     }
 
     /// Only the queue client of this mailbox may call this.
-    pub(crate) fn set_outage(&self, mailbox: u16, has_outage: bool) {
+    pub fn set_outage(&self, mailbox: u16, has_outage: bool) {
         if self.has_outage(mailbox) != has_outage
             && let Some(flag) = self.outages.get(usize::from(mailbox))
         {
@@ -230,33 +230,33 @@ impl ClusterState {
 
     /// Returns a receiver that is marked by each later change of the members, of a link, or of the groups that this node
     /// leads.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+    pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
     /// Reports one of the [`Self::changes`], after it has taken effect.
-    pub(crate) fn note_change(&self) {
+    pub fn note_change(&self) {
         self.changes.send_replace(());
     }
 
     /// Records that a group has reached a term. Returns its highest known term.
-    pub(crate) fn observe_term(&self, Leadership { group, term }: Leadership) -> u64 {
+    pub fn observe_term(&self, Leadership { group, term }: Leadership) -> u64 {
         let known = self.terms.get(usize::from(group));
         known.map_or(term, |known| known.fetch_max(term, Ordering::AcqRel).max(term))
     }
 
     /// Whether the group has had a later leader, which may have sent the same dead letters.
-    pub(crate) fn is_replaced(&self, leadership: Leadership) -> bool {
+    pub fn is_replaced(&self, leadership: Leadership) -> bool {
         leadership.term < self.observe_term(leadership)
     }
 
     /// Returns the members of the cluster, as far as this node knows.
-    pub(crate) fn members(&self) -> Arc<ClusterMembers> {
+    pub fn members(&self) -> Arc<ClusterMembers> {
         self.members.load_full()
     }
 
     /// Only the metadata task may call this.
-    pub(crate) fn set_members(&self, members: ClusterMembers) {
+    pub fn set_members(&self, members: ClusterMembers) {
         self.members.store(Arc::new(members));
         self.note_change();
     }

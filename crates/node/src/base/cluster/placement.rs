@@ -21,29 +21,29 @@ const ZONES_MIN: usize = 3;
 
 /// The part of a node's configuration that decides where replicas are placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Placement {
+pub struct Placement {
     /// `cluster.zone`. A node without one counts as a zone of its own.
-    pub(crate) zone: Option<String>,
+    pub zone: Option<String>,
     /// `cluster.replicas`.
-    pub(crate) replicas: u16,
+    pub replicas: u16,
 }
 
 impl Placement {
-    pub(crate) fn of(config: &ClusterConfig) -> Self {
+    pub fn of(config: &ClusterConfig) -> Self {
         Self { zone: config.zone.clone(), replicas: config.replicas }
     }
 }
 
 /// The number of nodes in each zone.
 #[derive(Debug, Default)]
-pub(crate) struct Zones<'a> {
+pub struct Zones<'a> {
     named: BTreeMap<&'a str, usize>,
     nodes_without_zone: usize,
 }
 
 impl<'a> Zones<'a> {
     /// Counts nodes, given the zone of each.
-    pub(crate) fn of(zones: impl IntoIterator<Item = Option<&'a str>>) -> Self {
+    pub fn of(zones: impl IntoIterator<Item = Option<&'a str>>) -> Self {
         let mut counted = Self::default();
         for zone in zones {
             match zone {
@@ -59,13 +59,13 @@ impl<'a> Zones<'a> {
     }
 
     /// Returns the number of nodes in the largest named zone.
-    pub(crate) fn largest(&self) -> usize {
+    pub fn largest(&self) -> usize {
         self.named.values().copied().max().unwrap_or(0)
     }
 
     /// Returns how many voters of a group may be in one zone, so that the others are a majority. There is no limit
     /// in a cluster with too few zones to survive the loss of one.
-    pub(crate) fn voters_per_zone_max(&self, voters: usize) -> usize {
+    pub fn voters_per_zone_max(&self, voters: usize) -> usize {
         if self.named.len() < ZONES_MIN { voters } else { (voters.saturating_sub(1) / 2).max(1) }
     }
 
@@ -73,7 +73,7 @@ impl<'a> Zones<'a> {
     ///
     /// Zones may lower it. With three nodes in one zone and one in each of two others, five voters would lose their
     /// majority with the first zone, and four would too. Three voters, one in each zone, survive the loss of any zone.
-    pub(crate) fn group_size(&self, wanted: usize) -> usize {
+    pub fn group_size(&self, wanted: usize) -> usize {
         let fits = |voters: &usize| {
             let limit = self.voters_per_zone_max(*voters);
             let in_zones: usize = self.named.values().map(|nodes| limit.min(*nodes)).sum();
@@ -85,7 +85,7 @@ impl<'a> Zones<'a> {
 
 /// The room for replicas on the nodes that stay in the cluster.
 #[derive(Debug)]
-pub(crate) struct Capacity<'a> {
+pub struct Capacity<'a> {
     zones: Zones<'a>,
     /// The largest `cluster.replicas` of these nodes. With the smallest, one new node with a default configuration
     /// would take replicas away from all queues.
@@ -93,23 +93,23 @@ pub(crate) struct Capacity<'a> {
 }
 
 impl<'a> Capacity<'a> {
-    pub(crate) fn of(nodes: impl Iterator<Item = &'a Placement> + Clone) -> Self {
+    pub fn of(nodes: impl Iterator<Item = &'a Placement> + Clone) -> Self {
         let configured = nodes.clone().map(|node| node.replicas).max().unwrap_or(0).max(1);
         let zones = Zones::of(nodes.map(|node| node.zone.as_deref()));
         Self { zones, configured_replicas: usize::from(configured) }
     }
 
-    pub(crate) fn zones(&self) -> &Zones<'a> {
+    pub fn zones(&self) -> &Zones<'a> {
         &self.zones
     }
 
     /// Returns the number of replicas of a group whose queues ask for at most `requested`.
-    pub(crate) fn replicas(&self, requested: usize) -> usize {
+    pub fn replicas(&self, requested: usize) -> usize {
         self.zones.group_size(self.configured_replicas.max(requested))
     }
 
     /// Returns whether groups have fewer replicas than configured only because the zones differ too much in size.
-    pub(crate) fn is_limited_by_zones(&self) -> bool {
+    pub fn is_limited_by_zones(&self) -> bool {
         self.replicas(0) < self.configured_replicas.min(self.zones.nodes())
     }
 }
@@ -119,7 +119,7 @@ impl<'a> Capacity<'a> {
 ///
 /// # Errors
 /// 406 with the reason and the remedy.
-pub(crate) fn check_requested_replicas(
+pub fn check_requested_replicas(
     command: &Command,
     topology: &Topology,
     members: &ClusterMembers,
@@ -158,7 +158,7 @@ pub(crate) fn check_requested_replicas(
 }
 
 /// Returns the placements of the members that are not leaving.
-pub(crate) fn staying(members: &BTreeMap<NodeId, MemberNode>) -> impl Iterator<Item = &Placement> + Clone {
+pub fn staying(members: &BTreeMap<NodeId, MemberNode>) -> impl Iterator<Item = &Placement> + Clone {
     members.values().filter(|member| !member.is_leaving).map(|member| &member.placement)
 }
 

@@ -23,12 +23,12 @@ use crate::base::signal::Signal;
 
 /// The request of a new connection to be the only one with a client ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Claim {
+pub struct Claim {
     /// The vhost and the client ID.
-    pub(crate) key: (String, String),
-    pub(crate) connection: ConnectionId,
+    pub key: (String, String),
+    pub connection: ConnectionId,
     /// The user name, and whether it comes from a token. A token may name a user that has a password, but is not that user.
-    pub(crate) user: (String, bool),
+    pub user: (String, bool),
     /// The user may configure and read the queues of the session, and so may take the ID from other users too.
     pub(crate) may_use_queues: bool,
     pub(crate) is_clean: bool,
@@ -46,8 +46,8 @@ impl Request for Claim {
 
 /// Asks whether an MQTT client is connected to a node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct HasMqttClient {
-    pub(crate) vhost: String,
+pub struct HasMqttClient {
+    pub vhost: String,
     pub(crate) client_id: String,
 }
 
@@ -63,7 +63,7 @@ impl Request for HasMqttClient {
 
 /// The answer of a node to a claim. The highest of all nodes decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     Free,
     /// Another connection has the ID, but will give it up.
     Busy,
@@ -89,7 +89,7 @@ struct Holder {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ClientIds {
+pub struct ClientIds {
     holders: ConcurrentMap<(String, String), Vec<Holder>>,
     /// The memory for waiting wills, by vhost.
     will_bytes: ConcurrentMap<String, u64>,
@@ -117,7 +117,7 @@ impl ClientIds {
     }
 
     /// Returns the IDs whose claims a node has missed.
-    pub(crate) fn missed_by(&self, node: NodeId) -> Vec<(String, String)> {
+    pub fn missed_by(&self, node: NodeId) -> Vec<(String, String)> {
         let is_missed = |holders: &[Holder]| holders.iter().any(|it| it.absent_nodes.contains(&node));
         self.holders
             .iter()
@@ -128,12 +128,12 @@ impl ClientIds {
 
     /// Returns the claim that a node has missed, unless its connection has ended. It must be sent at once: if the client moves
     /// to that node later, the claim would close its newest connection.
-    pub(crate) fn missed_claim(&self, key: &(String, String), node: NodeId) -> Option<Claim> {
+    pub fn missed_claim(&self, key: &(String, String), node: NodeId) -> Option<Claim> {
         let is_missed = |it: &&Holder| it.absent_nodes.contains(&node) && !matches!(it.usage, Usage::Will(_));
         self.holders.get(key)?.iter().find(is_missed).map(|holder| holder.claim.clone())
     }
 
-    pub(crate) fn on_claim_answered(&self, claim: &Claim, node: NodeId) {
+    pub fn on_claim_answered(&self, claim: &Claim, node: NodeId) {
         self.change(&claim.key, claim.connection, |holder| holder.absent_nodes.retain(|it| *it != node));
     }
 

@@ -6,11 +6,11 @@
 //! - `service`: whether clients should use this node
 //! - `slots`: the maximum number of connections of a listener
 
-pub(crate) mod client_ids;
-pub(crate) mod registry;
-pub(crate) mod replies;
-pub(crate) mod service;
-pub(crate) mod slots;
+pub mod client_ids;
+pub mod registry;
+pub mod replies;
+pub mod service;
+pub mod slots;
 
 use std::sync::Arc;
 
@@ -23,32 +23,32 @@ use registry::ConnectionRegistry;
 use replies::Replies;
 
 #[derive(Debug, Default)]
-pub(crate) struct Connections {
-    pub(crate) links: ConcurrentMap<ConnectionId, Arc<ClientLink>>,
+pub struct Connections {
+    pub links: ConcurrentMap<ConnectionId, Arc<ClientLink>>,
     /// The connections that have opened a vhost.
-    pub(crate) registry: ConnectionRegistry,
+    pub registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
-    pub(crate) replies: Replies,
-    pub(crate) client_ids: Arc<client_ids::ClientIds>,
-    pub(crate) drain: service::Drain,
+    pub replies: Replies,
+    pub client_ids: Arc<client_ids::ClientIds>,
+    pub drain: service::Drain,
     removed: Signal,
 }
 
 impl Connections {
     /// Forgets a connection that has ended.
-    pub(crate) fn remove(&self, id: ConnectionId) {
+    pub fn remove(&self, id: ConnectionId) {
         self.registry.unregister(id);
         self.links.remove(&id);
         self.removed.raise();
     }
 
     /// Waits until no connection is left, and the wills of MQTT clients are published.
-    pub(crate) async fn all_ended(&self) {
+    pub async fn all_ended(&self) {
         self.removed.until(|| self.links.is_empty()).await;
         self.client_ids.all_released().await;
     }
 
-    pub(crate) fn notify_all(&self, input: impl Fn() -> ClientInput) {
+    pub fn notify_all(&self, input: impl Fn() -> ClientInput) {
         for client in &self.links {
             client.mailbox.push(input());
         }

@@ -5,17 +5,17 @@ use std::sync::{Arc, Mutex};
 use warren_broker::ids::ConnectionId;
 use warren_broker::maps::Map;
 use warren_broker::topology::{UserLimits, VhostLimits};
+use warren_platform::sync::lock;
 use warren_protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_protocol::reply_code::ReplyCode;
 
 use crate::base::inputs::{ClientInput, ClientLink};
-use crate::lock;
 
 /// The approximate memory of an idle channel.
 const CHANNEL_BYTES: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionRegistry(Mutex<RegistryState>);
+pub struct ConnectionRegistry(Mutex<RegistryState>);
 
 #[derive(Debug, Default)]
 struct RegistryState {
@@ -113,7 +113,7 @@ impl ConnectionRegistry {
     ///
     /// # Errors
     /// 530 if the user's channel limit is reached, or the channels of the vhost would need more than `vhost_bytes`.
-    pub(crate) fn open_channel(
+    pub fn open_channel(
         &self,
         id: ConnectionId,
         limits: UserLimits,
@@ -196,12 +196,12 @@ impl ConnectionRegistry {
         }
     }
 
-    pub(crate) fn close_vhost_connections(&self, name: &str) {
+    pub fn close_vhost_connections(&self, name: &str) {
         let error = AmqpError::connection(ReplyCode::ConnectionForced, format!("vhost '{name}' is deleted"));
         self.close_matching(|connection| &*connection.vhost == name, &error);
     }
 
-    pub(crate) fn close_user_connections(&self, name: &str) {
+    pub fn close_user_connections(&self, name: &str) {
         self.close_matching(|connection| &*connection.user == name, &user_deleted_error(name));
     }
 

@@ -48,15 +48,15 @@ pub(crate) enum ReplyRoute {
 
 /// A reply for a channel on another node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RemoteReply {
-    pub(crate) vhost: Bytes,
-    pub(crate) name: Bytes,
-    pub(crate) record: Bytes,
+pub struct RemoteReply {
+    pub vhost: Bytes,
+    pub name: Bytes,
+    pub record: Bytes,
 }
 
 /// Asks whether one of a node's channels waits for replies under this name.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct HasReplyConsumer {
+pub struct HasReplyConsumer {
     pub(crate) vhost: String,
     pub(crate) name: String,
 }
@@ -73,7 +73,7 @@ impl Request for HasReplyConsumer {
 
 /// All channels that wait for replies.
 #[derive(Debug, Default)]
-pub(crate) struct Replies {
+pub struct Replies {
     by_name: ConcurrentMap<String, Arc<Requester>>,
 }
 
@@ -83,7 +83,7 @@ impl Replies {
         self.by_name.insert(name, Arc::new(requester));
     }
 
-    pub(crate) fn remove(&self, name: &str) {
+    pub fn remove(&self, name: &str) {
         self.by_name.remove(name);
     }
 
@@ -107,7 +107,7 @@ impl Replies {
     }
 
     /// Delivers a reply from another node. Returns false if it is dropped, as when the channel no longer exists.
-    pub(crate) fn deliver_remote(&self, now_ms: u64, reply: &RemoteReply) -> bool {
+    pub fn deliver_remote(&self, now_ms: u64, reply: &RemoteReply) -> bool {
         let names = std::str::from_utf8(&reply.vhost).ok().zip(std::str::from_utf8(&reply.name).ok());
         let requester = names.and_then(|(vhost, name)| self.find(vhost, name));
         requester.is_some_and(|requester| requester.reply_from_remote(now_ms, &reply.record))

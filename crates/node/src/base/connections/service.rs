@@ -14,7 +14,7 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why clients should use another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OutOfService {
+pub enum OutOfService {
     Drained,
     Leaving,
     Isolated,
@@ -22,7 +22,7 @@ pub(crate) enum OutOfService {
 }
 
 impl OutOfService {
-    pub(crate) fn text(self) -> &'static str {
+    pub fn text(self) -> &'static str {
         match self {
             // RabbitMQ's text.
             Self::Drained => "Node was put into maintenance mode",
@@ -32,33 +32,33 @@ impl OutOfService {
         }
     }
 
-    pub(crate) fn error(self) -> AmqpError {
+    pub fn error(self) -> AmqpError {
         AmqpError::connection(ReplyCode::ConnectionForced, self.text())
     }
 }
 
 /// The maintenance mode of `warren cluster drain`. It ends with the process.
 #[derive(Debug, Default)]
-pub(crate) struct Drain {
+pub struct Drain {
     is_on: watch::Sender<bool>,
     /// Each listener holds a receiver of this while its port is closed.
     closed_ports: watch::Sender<()>,
 }
 
 impl Drain {
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         *self.is_on.borrow()
     }
 
     /// Begins or ends the drain. After its end, clients can connect as soon as this returns.
-    pub(crate) async fn set(&self, is_on: bool) {
+    pub async fn set(&self, is_on: bool) {
         if self.is_on.send_replace(is_on) && !is_on {
             let _ = tokio::time::timeout(REOPEN_TIMEOUT, self.closed_ports.closed()).await;
         }
     }
 
     /// Waits until the drain is on or off.
-    pub(crate) async fn until(&self, is_on: bool) {
+    pub async fn until(&self, is_on: bool) {
         let _ = self.is_on.subscribe().wait_for(|state| *state == is_on).await;
     }
 
@@ -70,7 +70,7 @@ impl Drain {
 
 impl Shared {
     /// Returns why the readiness probe fails. An election is too short for that.
-    pub(crate) fn out_of_service(&self) -> Option<OutOfService> {
+    pub fn out_of_service(&self) -> Option<OutOfService> {
         if self.connections.drain.is_on() || !self.connections.drain.closed_ports.is_closed() {
             return Some(OutOfService::Drained);
         }
@@ -85,7 +85,7 @@ impl Shared {
     }
 
     /// Returns the time from which this node counts as isolated, unless it is brought up to date again.
-    pub(crate) fn isolated_from_ms(&self) -> u64 {
+    pub fn isolated_from_ms(&self) -> u64 {
         let Some((cluster, config)) = self.cluster.as_ref().zip(self.config.cluster.as_ref()) else {
             return u64::MAX;
         };

@@ -8,15 +8,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use warren_platform::sync::lock;
+
 use crate::base::signal::Signal;
-use crate::lock;
 
 /// Value of [`SlotState::number`] while the connection is protected.
 const PROTECTED: u64 = 0;
 
 /// The places for connections.
 #[derive(Debug)]
-pub(crate) struct ConnectionSlots {
+pub struct ConnectionSlots {
     max: usize,
     table: Mutex<SlotTable>,
     freed: Signal,
@@ -51,12 +52,12 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    pub(crate) fn new(max: usize) -> Arc<Self> {
+    pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, table: Mutex::default(), freed: Signal::default() })
     }
 
     /// Takes a place for a new connection. Returns `None` if all places belong to protected connections.
-    pub(crate) fn take(self: &Arc<Self>) -> Option<ConnectionSlot> {
+    pub fn take(self: &Arc<Self>) -> Option<ConnectionSlot> {
         let mut table = lock(&self.table);
         if table.used < self.max {
             table.used += 1;
@@ -71,7 +72,7 @@ impl ConnectionSlots {
     }
 
     /// Returns whether there are no connections.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         lock(&self.table).used == 0
     }
 

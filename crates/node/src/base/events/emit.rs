@@ -75,7 +75,7 @@ impl Events {
 
     /// Publishes a message of the node itself, without confirm. Never blocks: queues without capacity do not
     /// receive the message, and the result is false. The same holds beyond the budget of an alarm.
-    pub(crate) fn publish_internal(
+    pub fn publish_internal(
         &self,
         exchange: &str,
         key: &str,
@@ -111,7 +111,7 @@ impl Events {
     }
 }
 
-pub(crate) fn text(text: &str) -> AMQPValue {
+pub fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.as_bytes().to_vec().into())
 }
 

@@ -6,7 +6,7 @@ use crate::base::cluster::members::{ClusterMembers, MemberNode};
 use crate::base::events::Events;
 
 /// Publishes the differences between two member lists.
-pub(crate) fn publish_member_changes(events: &Events, before: &ClusterMembers, now: &ClusterMembers) {
+pub fn publish_member_changes(events: &Events, before: &ClusterMembers, now: &ClusterMembers) {
     let emit = |event: &str, member: &MemberNode| {
         events.emit(event, || vec![("node", text(&member.name))]);
     };

@@ -6,11 +6,11 @@
 //! - `topology`: events about exchanges, queues, bindings, users, vhosts and policies
 //! - `tracing`: vhosts whose messages are copied to their trace exchange (RabbitMQ: Firehose Tracer)
 
-pub(crate) mod emit;
-pub(crate) mod members;
-pub(crate) mod taps;
-pub(crate) mod topology;
-pub(crate) mod tracing;
+pub mod emit;
+pub mod members;
+pub mod taps;
+pub mod topology;
+pub mod tracing;
 
 use std::sync::Arc;
 
@@ -25,11 +25,11 @@ use emit::ListenerCache;
 
 /// Publishes messages about the node, and knows which of them are wanted.
 #[derive(Debug)]
-pub(crate) struct Events {
+pub struct Events {
     listeners: ListenerCache,
     /// Vhosts with the firehose tracer enabled.
-    pub(crate) tracing: TracedVhosts,
-    pub(crate) taps: taps::Taps,
+    pub tracing: TracedVhosts,
+    pub taps: taps::Taps,
     config: Arc<Config>,
     clock: Clock,
     current_topology: Arc<CurrentTopology>,

@@ -14,11 +14,11 @@ use warren_broker::batch::Message;
 use warren_broker::exchange::TopicPattern;
 use warren_broker::rights::private_to;
 use warren_broker::topology::RouteQuery;
+use warren_platform::sync::lock;
 use warren_protocol::properties::Properties;
 
 use super::Events;
 use crate::base::routing::route_query;
-use crate::lock;
 
 /// Maximum number of taps on a node, and of those for one user. The first tap of a vhost may exceed the total, so that
 /// one tenant cannot take all.
@@ -78,7 +78,7 @@ struct Tap {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Taps {
+pub struct Taps {
     all: Mutex<Vec<Tap>>,
     has_any: AtomicBool,
     version: AtomicU64,
@@ -87,7 +87,7 @@ pub(crate) struct Taps {
 impl Taps {
     /// Returns a number that changes with the set of taps, so that callers can cache [`Self::watches`].
     #[inline]
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
@@ -97,7 +97,7 @@ impl Taps {
     }
 
     /// Empties a tap, or starts it. Returns `None` if there are too many.
-    pub(crate) fn take(&self, spec: TapSpec, steady_ms: u64) -> Option<Tapped> {
+    pub fn take(&self, spec: TapSpec, steady_ms: u64) -> Option<Tapped> {
         let mut all = lock(&self.all);
         self.end_idle(&mut all, steady_ms);
         if let Some(tap) = all.iter_mut().find(|tap| tap.spec == spec) {

@@ -11,7 +11,7 @@ use super::emit::{EventFields, number, text};
 use crate::base::events::Events;
 
 /// User of changes that the node makes itself. The name is RabbitMQ's.
-pub(crate) const INTERNAL_USER: &str = "rmq-internal";
+pub const INTERNAL_USER: &str = "rmq-internal";
 
 type NamedEvent = (&'static str, EventFields);
 
@@ -249,12 +249,12 @@ fn binding_fields(vhost: &str, entry: &BindingEntry) -> EventFields {
 }
 
 /// Returns whether the events of the deletions would take more than a few milliseconds.
-pub(crate) fn has_many_deletions(outcome: &Outcome) -> bool {
+pub fn has_many_deletions(outcome: &Outcome) -> bool {
     outcome.deleted_bindings.len() + outcome.deleted_exchanges.len() + outcome.deleted_queues.len() > 1000
 }
 
 /// Publishes events for deleted bindings, exchanges and queues. Internal queues of exchanges are omitted.
-pub(crate) fn publish_deletions(events: &Events, user: &str, outcome: &Outcome) {
+pub fn publish_deletions(events: &Events, user: &str, outcome: &Outcome) {
     match (events.has_listeners(), has_many_deletions(outcome)) {
         (false, _) => {}
         (true, false) => emit_deletions(events, user, outcome),

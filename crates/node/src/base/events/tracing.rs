@@ -9,7 +9,7 @@ use std::sync::{PoisonError, RwLock};
 pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 #[derive(Debug, Default)]
-pub(crate) struct TracedVhosts {
+pub struct TracedVhosts {
     vhosts: RwLock<BTreeSet<String>>,
     version: AtomicU64,
 }
@@ -17,15 +17,15 @@ pub(crate) struct TracedVhosts {
 impl TracedVhosts {
     /// Returns a number that changes with the set of vhosts, so that callers can cache what they have read.
     #[inline]
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    pub(crate) fn is_on(&self, vhost: &str) -> bool {
+    pub fn is_on(&self, vhost: &str) -> bool {
         self.vhosts.read().unwrap_or_else(PoisonError::into_inner).contains(vhost)
     }
 
-    pub(crate) fn set(&self, vhost: &str, is_on: bool) {
+    pub fn set(&self, vhost: &str, is_on: bool) {
         let mut vhosts = self.vhosts.write().unwrap_or_else(PoisonError::into_inner);
         let is_changed = if is_on { vhosts.insert(vhost.to_owned()) } else { vhosts.remove(vhost) };
         drop(vhosts);

@@ -26,7 +26,7 @@ impl QueueMailboxes {
     ///
     /// Clients take 404 for final, so they get it only when the cluster has declared the home node down. Until then the
     /// link may return, or the queue may be deleted with its node.
-    pub(crate) fn unavailable_error(&self, queue: &QueueEntry) -> AmqpError {
+    pub fn unavailable_error(&self, queue: &QueueEntry) -> AmqpError {
         if self.shutdown.has_begun() {
             return shutdown_error();
         }

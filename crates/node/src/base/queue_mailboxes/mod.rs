@@ -29,7 +29,7 @@ use super::shutdown::Shutdown;
 
 /// The mailboxes of all queues of the cluster.
 #[derive(Debug)]
-pub(crate) struct QueueMailboxes {
+pub struct QueueMailboxes {
     config: Arc<Config>,
     layout: MailboxLayout,
     mailboxes: Vec<Arc<Mailbox<ShardInput>>>,
@@ -55,43 +55,43 @@ impl QueueMailboxes {
     }
 
     #[inline]
-    pub(crate) fn layout(&self) -> MailboxLayout {
+    pub fn layout(&self) -> MailboxLayout {
         self.layout
     }
 
     /// Returns the ID of this node, which is 1 outside a cluster.
-    pub(crate) fn own_node(&self) -> NodeId {
+    pub fn own_node(&self) -> NodeId {
         self.layout.node
     }
 
-    pub(crate) fn is_clustered(&self) -> bool {
+    pub fn is_clustered(&self) -> bool {
         self.cluster.is_some()
     }
 
     /// Returns all mailboxes: first those of the local shards, then those of groups and other nodes ([`MailboxLayout`]).
-    pub(crate) fn all(&self) -> &[Arc<Mailbox<ShardInput>>] {
+    pub fn all(&self) -> &[Arc<Mailbox<ShardInput>>] {
         &self.mailboxes
     }
 
     /// Returns the mailboxes of this node's shards.
-    pub(crate) fn local(&self) -> &[Arc<Mailbox<ShardInput>>] {
+    pub fn local(&self) -> &[Arc<Mailbox<ShardInput>>] {
         &self.mailboxes[..usize::from(self.layout.shards)]
     }
 
     /// Returns the mailbox of a queue.
     #[inline]
-    pub(crate) fn of(&self, target: TargetQueue) -> &Arc<Mailbox<ShardInput>> {
+    pub fn of(&self, target: TargetQueue) -> &Arc<Mailbox<ShardInput>> {
         &self.mailboxes[usize::from(target.shard)]
     }
 
     /// Whether a queue is in a shard of this node, and not in a group or on another node.
     #[inline]
-    pub(crate) fn is_local(&self, target: TargetQueue) -> bool {
+    pub fn is_local(&self, target: TargetQueue) -> bool {
         target.shard < self.layout.shards
     }
 
     /// Passes an input to the shard of a group. It is dropped unless this node leads the group.
-    pub(crate) fn tell_led_group(&self, group: GroupId, input: ShardInput) {
+    pub fn tell_led_group(&self, group: GroupId, input: ShardInput) {
         if let Some(cluster) = &self.cluster {
             cluster.groups().inspect(group, input);
         }
@@ -99,7 +99,7 @@ impl QueueMailboxes {
 
     /// Returns whether dead letters can be sent to this queue now. Local queues always accept them and
     /// respond later if they are full. For remote queues, the number of waiting dead letters is limited.
-    pub(crate) fn accepts_dead_letters(&self, target: TargetQueue) -> bool {
+    pub fn accepts_dead_letters(&self, target: TargetQueue) -> bool {
         self.is_local(target) || self.of(target).has_capacity() && !self.has_dead_letter_backlog(target)
     }
 
@@ -110,7 +110,7 @@ impl QueueMailboxes {
     }
 
     /// Whether the node of a queue is down, or its group has no majority.
-    pub(crate) fn is_unavailable(&self, target: TargetQueue) -> bool {
+    pub fn is_unavailable(&self, target: TargetQueue) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.has_outage(target.shard))
     }
 
@@ -120,33 +120,33 @@ impl QueueMailboxes {
     }
 
     /// Sends a request whose result is not needed.
-    pub(crate) fn send(&self, target: TargetQueue, request: QueueRequest) {
+    pub fn send(&self, target: TargetQueue, request: QueueRequest) {
         self.of(target).push(ShardInput::Request(target.id, request, ReplyTo::None));
     }
 
     /// Sends messages to a queue. Their size counts against the capacity of its mailbox and the disk budget.
     #[inline]
-    pub(crate) fn send_batch(&self, target: TargetQueue, batch: Batch, source: Source, reply_to: ReplyTo) {
+    pub fn send_batch(&self, target: TargetQueue, batch: Batch, source: Source, reply_to: ReplyTo) {
         self.send_messages(target, QueueRequest::publish(batch, source), reply_to);
     }
 
     /// Sends a request with messages, and counts their size like [`Self::send_batch`].
     #[inline(always)]
-    pub(crate) fn send_messages(&self, target: TargetQueue, request: QueueRequest, reply_to: ReplyTo) {
+    pub fn send_messages(&self, target: TargetQueue, request: QueueRequest, reply_to: ReplyTo) {
         let bytes = request.message_bytes();
         self.resources.spend(request.batch().map_or(0, |batch| batch_bytes(self, target, &batch.records)));
         self.of(target).push_counted(ShardInput::Request(target.id, request, reply_to), bytes);
     }
 
     /// Sends a request at once, also if the response is not awaited yet.
-    pub(crate) fn request(&self, target: TargetQueue, request: QueueRequest) -> PendingResponse {
+    pub fn request(&self, target: TargetQueue, request: QueueRequest) -> PendingResponse {
         let (reply_to, response) = ReplyTo::requester();
         self.of(target).push(ShardInput::Request(target.id, request, reply_to));
         response
     }
 
     /// Starts a consumer whose deliveries go to `client`.
-    pub(crate) async fn consume(
+    pub async fn consume(
         &self,
         target: TargetQueue,
         spec: Box<ConsumerSpec>,
@@ -158,7 +158,7 @@ impl QueueMailboxes {
     }
 
     /// Returns `None` if the queue was deleted, and an error if it cannot be reached.
-    pub(crate) async fn counts(&self, queue: &QueueEntry) -> Result<Option<QueueCounts>, AmqpError> {
+    pub async fn counts(&self, queue: &QueueEntry) -> Result<Option<QueueCounts>, AmqpError> {
         match self.request(queue.target(), QueueRequest::Counts).wait().await {
             QueueResponse::Counts(counts) => Ok(counts),
             _ => Err(self.unavailable_error(queue)),
@@ -166,7 +166,7 @@ impl QueueMailboxes {
     }
 
     /// Waits until a queue has reached a goal, and returns its counts. Returns `None` if it is deleted or cannot be reached.
-    pub(crate) async fn await_counts(&self, queue: &QueueEntry, goal: Goal) -> Option<QueueCounts> {
+    pub async fn await_counts(&self, queue: &QueueEntry, goal: Goal) -> Option<QueueCounts> {
         loop {
             match self.request(queue.target(), QueueRequest::AwaitCounts(goal)).wait().await {
                 QueueResponse::Counts(Some(counts)) if goal.is_reached(&counts) => return Some(counts),
@@ -177,7 +177,7 @@ impl QueueMailboxes {
     }
 
     /// Returns the number of deleted messages, otherwise like [`Self::counts`].
-    pub(crate) async fn purge(&self, queue: &QueueEntry) -> Result<Option<u64>, AmqpError> {
+    pub async fn purge(&self, queue: &QueueEntry) -> Result<Option<u64>, AmqpError> {
         match self.request(queue.target(), QueueRequest::Purge).wait().await {
             QueueResponse::Purge(count) => Ok(count),
             QueueResponse::Stopped => Err(stopped_error(queue)),
@@ -186,7 +186,7 @@ impl QueueMailboxes {
     }
 
     /// Executes `basic.get`, with results like [`Self::counts`].
-    pub(crate) async fn get(&self, queue: &QueueEntry, no_ack: bool) -> Result<Option<GetReply>, AmqpError> {
+    pub async fn get(&self, queue: &QueueEntry, no_ack: bool) -> Result<Option<GetReply>, AmqpError> {
         match self.request(queue.target(), QueueRequest::Get { no_ack }).wait().await {
             QueueResponse::Get(reply) => Ok(reply),
             QueueResponse::Stopped => Err(stopped_error(queue)),

@@ -102,7 +102,7 @@ impl Shared {
     ///
     /// # Errors
     /// A temporary one if it cannot.
-    pub(crate) fn admit_declaration(&self, command: &Command) -> Result<(), AmqpError> {
+    pub fn admit_declaration(&self, command: &Command) -> Result<(), AmqpError> {
         let Some(bytes) = self.topology().added_bytes(command) else { return Ok(()) };
         self.admit_to_disk(bytes, "a new queue, exchange or binding")
     }

@@ -21,13 +21,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use warren_broker::ids::{NodeId, TargetQueue};
+use warren_platform::sync::lock;
 use warren_protocol::error::AmqpError;
 use warren_storage::shared_buffers::{SHARED_CHUNK_BYTES, SHARING_QUEUES_MIN, sharing_queues};
 
 use super::Resources;
 use super::resource_alarm::Resource;
 use crate::base::queue_mailboxes::QueueMailboxes;
-use crate::lock;
 
 /// A message is written to the log, and to the cold store before the log is released.
 const WRITES_PER_COPY: u64 = 2;
@@ -43,7 +43,7 @@ const RETURNED_FRACTION_MIN: u64 = 64;
 
 /// The disk space that this node's publishers may use up before the next measurements.
 #[derive(Debug)]
-pub(crate) struct DiskBudget {
+pub struct DiskBudget {
     budget_bytes: AtomicU64,
     /// Totals since the start of the node.
     spent_bytes: AtomicU64,
@@ -78,7 +78,7 @@ impl DiskBudget {
     }
 
     /// Takes a measurement of the own disk. All nodes spend at the same time, so they share the smallest room.
-    pub(crate) fn set_own_room(&self, room_bytes: u64, unclaimed_bytes: u64) {
+    pub fn set_own_room(&self, room_bytes: u64, unclaimed_bytes: u64) {
         let rooms = lock(&self.rooms);
         let smallest = rooms.values().copied().fold(room_bytes, u64::min);
         self.budget_bytes.store(smallest / (rooms.len() as u64 + 1), Ordering::Relaxed);
@@ -86,13 +86,13 @@ impl DiskBudget {
     }
 
     /// Whether the own disk has room for what a checkpoint writes before it releases the log.
-    pub(crate) fn fits_checkpoint(&self) -> bool {
+    pub fn fits_checkpoint(&self) -> bool {
         self.unclaimed_bytes.load(Ordering::Relaxed) > 0
     }
 
     /// Whether the own disk can take these bytes from another node and still have more than `kept_bytes`. If so, they
     /// count until the next measurement.
-    pub(crate) fn admit(&self, bytes: u64, kept_bytes: u64) -> bool {
+    pub fn admit(&self, bytes: u64, kept_bytes: u64) -> bool {
         let take = |unclaimed: u64| unclaimed.checked_sub(bytes).filter(|left| *left > kept_bytes);
         self.unclaimed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
@@ -106,17 +106,17 @@ impl DiskBudget {
     }
 
     /// Whether publishers must wait until the work that was accepted has been written.
-    pub(crate) fn is_low(&self) -> bool {
+    pub fn is_low(&self) -> bool {
         self.unwritten_bytes() > CHECKED_BYTES_MIN.max(self.budget_bytes.load(Ordering::Relaxed) / 2)
     }
 
     /// Whether the disks have room for this many bytes of copies now.
-    pub(crate) fn has_room_for(&self, copied_bytes: u64) -> bool {
+    pub fn has_room_for(&self, copied_bytes: u64) -> bool {
         copied_bytes.saturating_mul(WRITES_PER_COPY) <= self.left_bytes()
     }
 
     /// Like [`Self::has_room_for`], for work that the alarms stop too.
-    pub(crate) fn allows(&self, copied_bytes: u64) -> bool {
+    pub fn allows(&self, copied_bytes: u64) -> bool {
         copied_bytes.saturating_mul(WRITES_PER_COPY) < CHECKED_BYTES_MIN || self.has_room_for(copied_bytes)
     }
 
@@ -141,7 +141,7 @@ impl DiskBudget {
 
 /// Returns the free space that only acknowledgements, the next log segment and compactions may use. Work that has begun
 /// may use the rest of `disk.free_bytes_min`.
-pub(crate) fn margin_bytes(free_bytes_min: u64) -> u64 {
+pub fn margin_bytes(free_bytes_min: u64) -> u64 {
     (free_bytes_min / 2).min(MARGIN_BYTES_MAX)
 }
 
@@ -181,7 +181,7 @@ impl Resources {
 
 /// Decides at each check of the monitor how much of the spending has reached the disks.
 #[derive(Debug, Default)]
-pub(crate) struct Returns {
+pub struct Returns {
     /// The total spending at the last checks, oldest first.
     totals: VecDeque<u64>,
     logged_bytes: u64,
@@ -190,7 +190,7 @@ pub(crate) struct Returns {
 impl Returns {
     /// `logged_bytes` is the total that the node's log has written. If queues `are_behind`, their batches may wait much
     /// longer than a few checks, so only as much is returned as the log has written.
-    pub(crate) fn check(&mut self, budget: &DiskBudget, logged_bytes: u64, are_behind: bool) {
+    pub fn check(&mut self, budget: &DiskBudget, logged_bytes: u64, are_behind: bool) {
         let newly_logged =
             logged_bytes.saturating_sub(std::mem::replace(&mut self.logged_bytes, logged_bytes));
         self.totals.push_back(budget.spent_bytes.load(Ordering::Relaxed));

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use warren_broker::ids::QueueId;
 use warren_broker::maps::Set;
+use warren_platform::sync::lock;
 
 use crate::base::signal::Signal;
-use crate::lock;
 
 /// The full queues of all shards of this node.
 #[derive(Debug)]

@@ -16,10 +16,10 @@ use std::sync::{Arc, Mutex};
 
 use warren_broker::ids::ConnectionId;
 use warren_broker::maps::Map;
+use warren_platform::sync::lock;
 use warren_protocol::inbound::LARGE_BODY_BYTES;
 
 use crate::base::inputs::{ClientInput, ClientLink};
-use crate::lock;
 
 /// A turn ends if no data arrives for this time,
 const STALL_TIMEOUT_MS: u64 = 250;
@@ -37,7 +37,7 @@ const STEP_BYTES: usize = 16 * 1024;
 
 /// Memory of a connection, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// Incomplete messages and open transactions.
     incomplete: usize,
     /// Large messages that wait for their shard.
@@ -45,7 +45,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    pub(crate) fn new(incomplete: usize, sent: usize) -> Self {
+    pub fn new(incomplete: usize, sent: usize) -> Self {
         Self { incomplete: incomplete / STEP_BYTES * STEP_BYTES, sent }
     }
 
@@ -57,7 +57,7 @@ impl Usage {
             || self.incomplete + LARGE_BODY_BYTES <= reported.incomplete
     }
 
-    pub(crate) fn is_empty(self) -> bool {
+    pub fn is_empty(self) -> bool {
         self.total() == 0
     }
 
@@ -68,7 +68,7 @@ impl Usage {
 
 /// The memory in use and the connection that may continue.
 #[derive(Debug)]
-pub(crate) struct LargeMessageBudget {
+pub struct LargeMessageBudget {
     /// Total above which connections take turns.
     shared_bytes: usize,
     /// The total is above that or above its limit. Until then, connections need no lock to continue.
@@ -117,11 +117,11 @@ struct Turn {
 
 /// A connection that must be closed to release memory.
 #[derive(Debug)]
-pub(crate) struct ExcessUsage {
-    pub(crate) link: Arc<ClientLink>,
-    pub(crate) user: Arc<str>,
+pub struct ExcessUsage {
+    pub link: Arc<ClientLink>,
+    pub user: Arc<str>,
     /// Size of its incomplete messages and open transactions.
-    pub(crate) bytes: usize,
+    pub bytes: usize,
 }
 
 impl LargeMessageBudget {
@@ -136,21 +136,21 @@ impl LargeMessageBudget {
     }
 
     /// Whether connections must ask before they continue.
-    pub(crate) fn is_exceeded(&self) -> bool {
+    pub fn is_exceeded(&self) -> bool {
         self.is_exceeded.load(Ordering::Relaxed)
     }
 
     /// Whether more than half of the limit is used, so that connections may soon be closed.
-    pub(crate) fn is_near_limit(&self) -> bool {
+    pub fn is_near_limit(&self) -> bool {
         self.is_near_limit.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         lock(&self.state).bytes
     }
 
     /// Sets the memory used by a connection.
-    pub(crate) fn set_usage(&self, link: &Arc<ClientLink>, user: &Arc<str>, usage: Usage) {
+    pub fn set_usage(&self, link: &Arc<ClientLink>, user: &Arc<str>, usage: Usage) {
         let mut state = lock(&self.state);
         let is_over_limit = state.bytes > state.bytes_max;
         let (before, after) = (state.remove(link.id), usage.total());
@@ -185,7 +185,7 @@ impl LargeMessageBudget {
     /// # Errors
     /// If it must wait for [`ClientInput::ContinueLargeMessage`], at most until the returned time in Unix
     /// milliseconds.
-    pub(crate) fn try_continue(&self, link: &Arc<ClientLink>, now_ms: u64) -> Result<(), u64> {
+    pub fn try_continue(&self, link: &Arc<ClientLink>, now_ms: u64) -> Result<(), u64> {
         let mut state = lock(&self.state);
         let state = &mut *state;
         let Some(ConnectionUsage { user, usage, .. }) = state.connections.get(&link.id) else {
@@ -244,7 +244,7 @@ impl LargeMessageBudget {
     /// Sets the limit for the total. Returns the connections to close if it has been exceeded for too long: those
     /// with most incomplete data, each time of the user who then has most. Users with no more than an equal share
     /// lose none.
-    pub(crate) fn enforce_limit(&self, bytes_max: usize, now_ms: u64) -> Vec<ExcessUsage> {
+    pub fn enforce_limit(&self, bytes_max: usize, now_ms: u64) -> Vec<ExcessUsage> {
         let mut state = lock(&self.state);
         state.bytes_max = bytes_max;
         self.update_exceeded(&mut state);

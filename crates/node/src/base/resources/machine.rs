@@ -21,7 +21,7 @@ const CGROUP_1: &str = "/sys/fs/cgroup/memory";
 ///
 /// # Errors
 /// If the system does not provide the value.
-pub(crate) fn resident_bytes() -> io::Result<u64> {
+pub fn resident_bytes() -> io::Result<u64> {
     let statm = read_to_string("/proc/self/statm")?;
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
     let pages = pages.ok_or_else(|| io::Error::other("unexpected format of /proc/self/statm"))?;
@@ -44,7 +44,7 @@ pub fn memory_bytes() -> Option<u64> {
 ///
 /// # Errors
 /// If the directory does not exist or its file system does not provide the value.
-pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     fs::space(dir).map(|(free, _)| free)
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn disk_bytes(dir: &Path) -> Option<u64> {
 }
 
 /// Returns the number of open file descriptors and their limit; 0 if unknown or unlimited.
-pub(crate) fn open_files() -> (u64, u64) {
+pub fn open_files() -> (u64, u64) {
     let open = fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64);
     // Reading the directory opens one itself.
     (open.saturating_sub(1), getrlimit(Resource::Nofile).current.unwrap_or(0))
@@ -65,11 +65,11 @@ pub(crate) fn open_files() -> (u64, u64) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileLimits {
     /// Maximum number of AMQP connections.
-    pub(crate) client_connections: usize,
+    pub client_connections: usize,
     /// Maximum number of connections per HTTP listener.
     pub(crate) http_connections: usize,
     /// Maximum number of open files of the cold store.
-    pub(crate) cold_store_files: i32,
+    pub cold_store_files: i32,
 }
 
 impl FileLimits {
@@ -94,7 +94,7 @@ impl FileLimits {
 }
 
 /// Returns the total size of all files in a directory, including subdirectories.
-pub(crate) fn directory_bytes(dir: &Path) -> u64 {
+pub fn directory_bytes(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let bytes = entries.flatten().map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => directory_bytes(&entry.path()),

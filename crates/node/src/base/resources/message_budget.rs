@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use warren_platform::sync::lock;
+
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
-use crate::lock;
 
 /// An account reports when its memory has changed by this much, or by less if the budget is small.
 const STEP_BYTES_MAX: usize = 256 * 1024;
@@ -19,7 +20,7 @@ const WAKE_INTERVAL_MS: u64 = 100;
 pub(crate) const SWEEP_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug)]
-pub(crate) struct MessageBudget {
+pub struct MessageBudget {
     bytes: usize,
     step_bytes: usize,
     accounts: Mutex<Accounts>,
@@ -40,7 +41,7 @@ struct AccountState {
 
 /// The part of the budget that a shard or a replica uses. Dropping it returns that part.
 #[derive(Debug)]
-pub(crate) struct Account {
+pub struct Account {
     budget: Arc<MessageBudget>,
     number: u64,
 }
@@ -58,17 +59,17 @@ pub(crate) struct Grant {
 
 impl MessageBudget {
     /// `owners` is the number of shards and groups.
-    pub(crate) fn new(bytes: usize, owners: usize) -> Self {
+    pub fn new(bytes: usize, owners: usize) -> Self {
         let step_bytes = (bytes / 4 / owners.max(1)).clamp(1, STEP_BYTES_MAX);
         Self { bytes, step_bytes, accounts: Mutex::default() }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// `owner` gets [`ShardInput::MemoryShort`] when it should report, although its own memory has not changed.
-    pub(crate) fn open_account(self: &Arc<Self>, owner: &Arc<Mailbox<ShardInput>>) -> Account {
+    pub fn open_account(self: &Arc<Self>, owner: &Arc<Mailbox<ShardInput>>) -> Account {
         let mut accounts = lock(&self.accounts);
         accounts.next_number += 1;
         let number = accounts.next_number;

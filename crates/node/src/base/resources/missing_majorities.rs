@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::lock;
+use warren_platform::sync::lock;
 
 /// The reason in `connection.blocked`.
 pub(crate) const NO_MAJORITY: &str = "the cluster has no majority for queues of this node's publishers";
 
 /// A majority that publishers need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Majority {
+pub enum Majority {
     /// Without it, this node cannot know whether it routes correctly.
     Metadata,
     /// That of a group of queues, by the number of its
@@ -24,7 +24,7 @@ pub(crate) enum Majority {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct MissingMajorities {
+pub struct MissingMajorities {
     /// The number of tasks that wait for each majority: connections for the metadata, and the queue client
     /// for a group.
     waiters: Mutex<BTreeMap<Majority, usize>>,
@@ -34,22 +34,22 @@ pub(crate) struct MissingMajorities {
 
 impl MissingMajorities {
     #[inline]
-    pub(crate) fn any(&self) -> bool {
+    pub fn any(&self) -> bool {
         self.has_any.load(Ordering::Acquire)
     }
 
-    pub(crate) fn contains(&self, majority: Majority) -> bool {
+    pub fn contains(&self, majority: Majority) -> bool {
         self.any() && lock(&self.waiters).contains_key(&majority)
     }
 
-    pub(crate) fn begin_wait(&self, majority: Majority) {
+    pub fn begin_wait(&self, majority: Majority) {
         let mut waiters = lock(&self.waiters);
         *waiters.entry(majority).or_default() += 1;
         self.has_any.store(true, Ordering::Release);
     }
 
     /// Returns true if no other task waits for this majority.
-    pub(crate) fn end_wait(&self, majority: Majority) -> bool {
+    pub fn end_wait(&self, majority: Majority) -> bool {
         let mut waiters = lock(&self.waiters);
         if let Some(count) = waiters.get_mut(&majority).filter(|count| **count > 1) {
             *count -= 1;

@@ -12,15 +12,15 @@
 //! - `machine`: the limits of the machine
 
 pub(crate) mod alarm_budget;
-pub(crate) mod disk_budget;
+pub mod disk_budget;
 pub(crate) mod full_queues;
-pub(crate) mod large_message_budget;
-pub(crate) mod machine;
-pub(crate) mod message_budget;
-pub(crate) mod missing_majorities;
-pub(crate) mod resource_alarm;
+pub mod large_message_budget;
+pub mod machine;
+pub mod message_budget;
+pub mod missing_majorities;
+pub mod resource_alarm;
 pub(crate) mod resumption;
-pub(crate) mod storage_accounts;
+pub mod storage_accounts;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -52,21 +52,21 @@ const UNDELIVERABLE_BYTES: u64 = 1 << 30;
 
 /// The limits that concern all tasks of a node.
 #[derive(Debug)]
-pub(crate) struct Resources {
-    pub(crate) alarms: ResourceAlarms,
+pub struct Resources {
+    pub alarms: ResourceAlarms,
     pub(crate) resumption: Resumption,
     pub(crate) alarm_budget: AlarmBudget,
-    pub(crate) disk_budget: DiskBudget,
-    pub(crate) message_budget: Arc<MessageBudget>,
-    pub(crate) large_message_budget: LargeMessageBudget,
+    pub disk_budget: DiskBudget,
+    pub message_budget: Arc<MessageBudget>,
+    pub large_message_budget: LargeMessageBudget,
     /// The output that waits for slow readers. Only its limit is used, and only during a memory alarm.
-    pub(crate) output_budget: LargeMessageBudget,
+    pub output_budget: LargeMessageBudget,
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
-    pub(crate) storage: StorageAccounts,
+    pub storage: StorageAccounts,
     /// Raised after each check of the resource monitor.
-    pub(crate) checked: Signal,
+    pub checked: Signal,
     /// Memory of the machine or container, if it is known.
     machine_bytes: Option<u64>,
     /// Size of the file system with the data directory, if it is known.
@@ -74,7 +74,7 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn new(config: &Config, layout: MailboxLayout) -> Self {
+    pub fn new(config: &Config, layout: MailboxLayout) -> Self {
         let owners = usize::from(layout.shards) + usize::from(layout.groups);
         Self {
             alarms: ResourceAlarms::default(),
@@ -93,12 +93,12 @@ impl Resources {
         }
     }
 
-    pub(crate) fn machine_bytes(&self) -> Option<u64> {
+    pub fn machine_bytes(&self) -> Option<u64> {
         self.machine_bytes
     }
 
     /// Returns the memory use at which the alarm begins.
-    pub(crate) fn memory_limit_bytes(&self, config: &Config) -> u64 {
+    pub fn memory_limit_bytes(&self, config: &Config) -> u64 {
         memory_limit_bytes(config, self.machine_bytes).unwrap_or(u64::MAX)
     }
 
@@ -111,7 +111,7 @@ impl Resources {
     }
 
     /// Returns the memory that the objects of a vhost may need. Its consumers may need the same again.
-    pub(crate) fn vhost_bytes_max(&self, config: &Config) -> usize {
+    pub fn vhost_bytes_max(&self, config: &Config) -> usize {
         match config.memory.vhost_bytes {
             0 => usize::try_from(self.memory_limit_bytes(config) / 4)
                 .unwrap_or(usize::MAX)
@@ -130,7 +130,7 @@ fn memory_limit_bytes(config: &Config, machine_bytes: Option<u64>) -> Option<u64
 }
 
 /// Returns `memory.messages_bytes`, or its default for this machine.
-pub(crate) fn messages_bytes(config: &Config) -> usize {
+pub fn messages_bytes(config: &Config) -> usize {
     let default = |limit: u64| (limit / MESSAGES_FRACTION).max(USUAL_MESSAGES_BYTES.min(limit / 8));
     let bytes = match config.memory.messages_bytes {
         0 => memory_limit_bytes(config, machine::memory_bytes())

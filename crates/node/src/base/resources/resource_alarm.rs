@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use serde::{Deserialize, Serialize};
 use warren_broker::ids::NodeId;
+use warren_platform::sync::lock;
 
 use super::missing_majorities::{Majority, MissingMajorities, NO_MAJORITY};
 use crate::base::events::emit::text;
 use crate::base::inputs::ClientInput;
 use crate::base::shared::Shared;
 use crate::base::signal::Signal;
-use crate::lock;
 
 /// An alarm ends when the value is better than its limit by a sixteenth, or by this if less. This avoids
 /// rapid changes.
 const SLACK_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Resource {
+pub enum Resource {
     /// Memory of the process.
     Memory,
     /// Disk space of the data directory.
@@ -43,9 +43,9 @@ impl Resource {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ResourceAlarms {
+pub struct ResourceAlarms {
     bits: AtomicU8,
-    pub(crate) missing_majorities: MissingMajorities,
+    pub missing_majorities: MissingMajorities,
     /// The alarms of other nodes.
     full_nodes: Mutex<BTreeSet<(Resource, NodeId)>>,
     cleared: Signal,
@@ -53,7 +53,7 @@ pub(crate) struct ResourceAlarms {
 
 impl ResourceAlarms {
     /// Returns whether all publishers are blocked.
-    pub(crate) fn any_active(&self) -> bool {
+    pub fn any_active(&self) -> bool {
         self.bits.load(Ordering::Acquire) != 0 || self.is_cut_off()
     }
 
@@ -68,7 +68,7 @@ impl ResourceAlarms {
     }
 
     /// Waits until no alarm is on.
-    pub(crate) async fn cleared(&self) {
+    pub async fn cleared(&self) {
         self.cleared.until(|| !self.any_active()).await;
     }
 
@@ -78,7 +78,7 @@ impl ResourceAlarms {
     }
 
     /// Returns the reason for `connection.blocked`.
-    pub(crate) fn reason(&self) -> Option<&'static str> {
+    pub fn reason(&self) -> Option<&'static str> {
         let is_active = |resource| self.is_active(resource);
         let is_disk_low =
             self.has_disk_alarm() || is_active(Resource::OtherDisks) || is_active(Resource::DiskBudget);
@@ -92,17 +92,17 @@ impl ResourceAlarms {
         }
     }
 
-    pub(crate) fn has_memory_alarm(&self) -> bool {
+    pub fn has_memory_alarm(&self) -> bool {
         self.is_active(Resource::Memory) || self.is_active(Resource::TestMemory)
     }
 
     /// Returns whether this node's own disk has an alarm.
-    pub(crate) fn has_disk_alarm(&self) -> bool {
+    pub fn has_disk_alarm(&self) -> bool {
         self.is_active(Resource::Disk) || self.is_active(Resource::TestDisk)
     }
 
     /// Starts or ends an alarm. Returns true if this ended the last one.
-    pub(crate) fn set(&self, resource: Resource, on: bool) -> bool {
+    pub fn set(&self, resource: Resource, on: bool) -> bool {
         let bit = resource.bit();
         let before = if on {
             self.bits.fetch_or(bit, Ordering::AcqRel)
@@ -135,23 +135,23 @@ impl ResourceAlarms {
         (has_changed, has_changed && self.set(resource, nodes.iter().any(|(other, _)| *other == resource)))
     }
 
-    pub(crate) fn is_active(&self, resource: Resource) -> bool {
+    pub fn is_active(&self, resource: Resource) -> bool {
         self.bits.load(Ordering::Acquire) & resource.bit() != 0
     }
 }
 
 /// A node's report about its disk and its memory, which the publishers of all nodes fill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NodeSpace {
-    pub(crate) has_disk_alarm: bool,
-    pub(crate) has_memory_alarm: bool,
+pub struct NodeSpace {
+    pub has_disk_alarm: bool,
+    pub has_memory_alarm: bool,
     /// The space that new messages may use up.
-    pub(crate) room_bytes: u64,
+    pub room_bytes: u64,
 }
 
 impl Shared {
     /// Starts or ends the memory alarm or the disk alarm of this node, and publishes the event.
-    pub(crate) fn set_alarm(&self, resource: Resource, on: bool) {
+    pub fn set_alarm(&self, resource: Resource, on: bool) {
         // The event precedes the start of an alarm and follows its end, so that it needs no budget.
         if !on && self.resources.alarms.set(resource, false) {
             self.unblock_publishers();
@@ -169,13 +169,13 @@ impl Shared {
     }
 
     /// Notifies all clients that the last alarm has ended, and refills the budget for the next one.
-    pub(crate) fn unblock_publishers(&self) {
+    pub fn unblock_publishers(&self) {
         self.resources.alarm_budget.refill();
         self.connections.notify_all(|| ClientInput::AlarmsChanged);
     }
 
     /// Handles the report of another node, or with `None` the end of the link to it.
-    pub(crate) fn space_reported(&self, node: NodeId, space: Option<NodeSpace>) {
+    pub fn space_reported(&self, node: NodeId, space: Option<NodeSpace>) {
         self.resources.disk_budget.set_room_of(node, space.map(|space| space.room_bytes));
         let NodeSpace { has_disk_alarm, has_memory_alarm, .. } = space.unwrap_or_default();
         let alarms = [
@@ -198,12 +198,12 @@ impl Shared {
 }
 
 /// Returns whether usage is over the limit. An active alarm ends only when usage is clearly lower.
-pub(crate) fn is_over(was_over: bool, used: u64, limit: u64) -> bool {
+pub fn is_over(was_over: bool, used: u64, limit: u64) -> bool {
     if was_over { used > limit.saturating_sub(slack(limit)) } else { used > limit }
 }
 
 /// Returns whether free space is under the limit. An active alarm ends only when it is clearly higher.
-pub(crate) fn is_under(was_under: bool, free: u64, least: u64) -> bool {
+pub fn is_under(was_under: bool, free: u64, least: u64) -> bool {
     if was_under { free < least.saturating_add(slack(least)) } else { free < least }
 }
 

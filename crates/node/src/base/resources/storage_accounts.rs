@@ -22,7 +22,7 @@ use warren_broker::queue::Usage;
 use warren_broker::topology::{QueueEntry, Topology};
 use warren_broker::undeliverable::{ObjectName, SourceKind};
 
-use crate::lock;
+use warren_platform::sync::lock;
 
 const NO_LIMIT: u64 = u64::MAX;
 /// Confirmed messages may still be copied to several queues until the vhost stores this many times its limit. If that
@@ -35,19 +35,19 @@ const RECENT_STEP_MS: u64 = 250;
 
 /// The accounts of all vhosts on this node.
 #[derive(Debug, Default)]
-pub(crate) struct StorageAccounts {
+pub struct StorageAccounts {
     by_vhost: Mutex<Map<Arc<str>, Arc<Account>>>,
     /// Wakes the task that measures the queues.
-    pub(crate) limit_changed: Notify,
+    pub limit_changed: Notify,
 }
 
 impl StorageAccounts {
-    pub(crate) fn of(&self, vhost: &Arc<str>) -> Arc<Account> {
+    pub fn of(&self, vhost: &Arc<str>) -> Arc<Account> {
         Arc::clone(lock(&self.by_vhost).entry(Arc::clone(vhost)).or_default())
     }
 
     /// Takes over the limits of the vhosts, and removes the accounts of deleted ones.
-    pub(crate) fn set_limits(&self, topology: &Topology) {
+    pub fn set_limits(&self, topology: &Topology) {
         let mut accounts = lock(&self.by_vhost);
         for vhost in topology.vhosts() {
             accounts.entry(vhost).or_default();
@@ -65,13 +65,13 @@ impl StorageAccounts {
 }
 
 /// Returns the queue that is charged for a waiting message with this source, or `None` if the message is shared.
-pub(crate) fn charged_queue(topology: &Topology, vhost: &str, source: &ObjectName) -> Option<Arc<str>> {
+pub fn charged_queue(topology: &Topology, vhost: &str, source: &ObjectName) -> Option<Arc<str>> {
     let queue = topology.queue(vhost, &source.name).filter(|_| source.kind == SourceKind::Queue)?;
     queue.settings.is_at_least_once.then(|| Arc::clone(&queue.name))
 }
 
 #[derive(Debug)]
-pub(crate) struct Account {
+pub struct Account {
     limit_bytes: AtomicU64,
     /// Stored bytes of the queues that this node leads, and of all others.
     here_bytes: AtomicU64,
@@ -100,18 +100,18 @@ impl Default for Account {
 
 impl Account {
     #[inline]
-    pub(crate) fn limit_bytes(&self) -> Option<u64> {
+    pub fn limit_bytes(&self) -> Option<u64> {
         Some(self.limit_bytes.load(Ordering::Relaxed)).filter(|limit| *limit != NO_LIMIT)
     }
 
     /// Returns the stored bytes in the whole cluster. They are measured only while the vhost has a limit.
-    pub(crate) fn stored_bytes(&self) -> u64 {
+    pub fn stored_bytes(&self) -> u64 {
         self.here_bytes.load(Ordering::Relaxed).saturating_add(self.elsewhere_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns the room for messages that are new to the vhost.
     #[inline]
-    pub(crate) fn room_bytes(&self) -> u64 {
+    pub fn room_bytes(&self) -> u64 {
         self.limit_bytes().map_or(u64::MAX, |limit| limit.saturating_sub(self.stored_bytes()))
     }
 
@@ -127,12 +127,12 @@ impl Account {
         self.here_bytes.fetch_add(after_bytes.wrapping_sub(before_bytes), Ordering::Relaxed);
     }
 
-    pub(crate) fn set_elsewhere_bytes(&self, bytes: u64) {
+    pub fn set_elsewhere_bytes(&self, bytes: u64) {
         self.elsewhere_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the waiting messages that a queue is charged for, or with `None` the shared ones.
-    pub(crate) fn waiting(&self, queue: Option<&Arc<str>>) -> Usage {
+    pub fn waiting(&self, queue: Option<&Arc<str>>) -> Usage {
         lock(&self.waiting).get(&queue.cloned()).map(|charge| charge.usage).unwrap_or_default()
     }
 
@@ -155,7 +155,7 @@ impl Account {
         }
     }
 
-    pub(crate) fn clear_waiting(&self) {
+    pub fn clear_waiting(&self) {
         lock(&self.waiting).clear();
     }
 
@@ -163,7 +163,7 @@ impl Account {
     ///
     /// Recent messages may be part of the count or not. The sum of both would refuse publishes at half of a limit, so a
     /// charge only rises above its present value if the count alone does.
-    pub(crate) fn set_waiting(&self, counted: &Map<Option<Arc<str>>, Usage>, counted_ms: u64) {
+    pub fn set_waiting(&self, counted: &Map<Option<Arc<str>>, Usage>, counted_ms: u64) {
         let mut waiting = lock(&self.waiting);
         for queue in counted.keys() {
             waiting.entry(queue.clone()).or_default();

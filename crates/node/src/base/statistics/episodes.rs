@@ -12,14 +12,14 @@ const HABITS_MAX: usize = 1000;
 
 /// Events that followed each other without a long gap. Times are those of the node's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Episode {
-    pub(crate) since_ms: u64,
-    pub(crate) last_ms: u64,
-    pub(crate) count: u64,
+pub struct Episode {
+    pub since_ms: u64,
+    pub last_ms: u64,
+    pub count: u64,
 }
 
 impl Episode {
-    pub(crate) fn is_over(&self, memory_ms: u64, now_ms: u64) -> bool {
+    pub fn is_over(&self, memory_ms: u64, now_ms: u64) -> bool {
         self.count == 0 || self.last_ms + memory_ms < now_ms
     }
 
@@ -34,23 +34,23 @@ impl Episode {
 
 /// Something expensive that a client does for one or two messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Habit {
+pub enum Habit {
     Connecting,
     Declaring,
 }
 
 /// A habit of an application. Its connections come and go, so it is known by its login and its host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ClientHabit {
-    pub(crate) habit: Habit,
-    pub(crate) vhost: Box<str>,
-    pub(crate) user: Box<str>,
-    pub(crate) host: IpAddr,
+pub struct ClientHabit {
+    pub habit: Habit,
+    pub vhost: Box<str>,
+    pub user: Box<str>,
+    pub host: IpAddr,
 }
 
 /// The current habits, each with the name that its client has sent last.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Habits(BTreeMap<ClientHabit, (Episode, Option<String>)>);
+pub struct Habits(BTreeMap<ClientHabit, (Episode, Option<String>)>);
 
 impl Habits {
     pub(crate) fn note(&mut self, habit: ClientHabit, client_name: Option<&str>, now_ms: u64) {
@@ -65,7 +65,7 @@ impl Habits {
         self.0.retain(|_, (episode, _)| !episode.is_over(HABIT_MEMORY_MS, now_ms));
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ClientHabit, &Episode, Option<&str>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ClientHabit, &Episode, Option<&str>)> {
         self.0.iter().map(|(habit, (episode, name))| (habit, episode, name.as_deref()))
     }
 }

@@ -33,7 +33,7 @@ const TEXT_BYTES_MAX: usize = 512;
 /// An entry is removed this long after its last failure.
 const MEMORY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Failures with longer gaps do not count as recurring.
-pub(crate) const EPISODE_GAP_MS_MAX: u64 = 10 * 60 * 1000;
+pub const EPISODE_GAP_MS_MAX: u64 = 10 * 60 * 1000;
 
 macro_rules! reasons {
     ($($reason:ident $name:literal $hint:literal,)+) => {
@@ -47,12 +47,12 @@ macro_rules! reasons {
             const ALL: &[Self] = &[$(Self::$reason),+];
 
             /// Returns the name in the HTTP API and in metrics.
-            pub(crate) fn name(self) -> &'static str {
+            pub fn name(self) -> &'static str {
                 [$($name),+][self as usize]
             }
 
             /// Returns the remedy that fits all failures with this reason.
-            pub(crate) fn hint(self) -> &'static str {
+            pub fn hint(self) -> &'static str {
                 [$($hint),+][self as usize]
             }
         }
@@ -90,12 +90,12 @@ reasons! {
 impl FailureReason {
     /// Whether the text may quote a part of a message. That includes all input that the broker could not understand: a STOMP body
     /// with a NUL in it is taken for the next frame, and a will is parsed before the login.
-    pub(crate) fn may_quote_messages(self) -> bool {
+    pub fn may_quote_messages(self) -> bool {
         matches!(self, Self::InvalidMessage | Self::ProtocolError | Self::HandshakeFailed)
     }
 
     /// Whether the broker has given up on a client that was too slow.
-    pub(crate) fn is_timeout(self) -> bool {
+    pub fn is_timeout(self) -> bool {
         matches!(self, Self::MissedHeartbeats | Self::NotReading | Self::AckTimeout)
     }
 }
@@ -135,7 +135,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(reason: FailureReason, text: impl Into<String>) -> Self {
+    pub fn new(reason: FailureReason, text: impl Into<String>) -> Self {
         Self {
             reason,
             detail: String::new(),
@@ -161,7 +161,7 @@ pub struct FailureEntry {
     pub last_ms: u64,
     /// Known on the entry's node only.
     #[serde(skip)]
-    pub(crate) episode: Episode,
+    pub episode: Episode,
 }
 
 /// The party whose share of the record an entry uses.
@@ -193,7 +193,7 @@ impl Owner {
 
 /// The record of one node.
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
+pub struct Failures {
     by_owner: BTreeMap<Owner, Vec<FailureEntry>>,
     entries: usize,
     /// All failures since the start, by reason.
@@ -252,7 +252,7 @@ impl Failures {
     }
 
     /// Removes old entries, and those of deleted vhosts except the closes that the deletion has caused.
-    pub(crate) fn retain(&mut self, has_vhost: impl Fn(&str) -> bool, now_ms: u64) {
+    pub fn retain(&mut self, has_vhost: impl Fn(&str) -> bool, now_ms: u64) {
         self.by_owner.retain(|owner, entries| {
             entries.retain(|entry| now_ms < entry.last_ms + MEMORY_MS);
             if !owner.vhost().is_none_or(&has_vhost) {
@@ -264,12 +264,12 @@ impl Failures {
     }
 
     /// Returns the entries, with those of strangers last.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = &FailureEntry> {
+    pub fn entries(&self) -> impl Iterator<Item = &FailureEntry> {
         self.by_owner.values().flatten()
     }
 
     /// Returns the counts by the names of their reasons, also those that are 0.
-    pub(crate) fn totals(&self) -> BTreeMap<String, u64> {
+    pub fn totals(&self) -> BTreeMap<String, u64> {
         FailureReason::ALL.iter().map(|reason| reason.name().to_owned()).zip(self.totals).collect()
     }
 }
@@ -289,7 +289,7 @@ fn remove_least_useful(entries: &mut Vec<FailureEntry>, now_ms: u64) {
 
 /// Adds to the record of this node. [`crate::base::refused_publishes`] has further methods.
 #[derive(Debug)]
-pub(crate) struct FailureRecorder {
+pub struct FailureRecorder {
     pub(in crate::base) clock: Clock,
     pub(in crate::base) current_topology: Arc<CurrentTopology>,
     pub(in crate::base) statistics: Arc<Statistics>,
@@ -309,7 +309,7 @@ impl FailureRecorder {
     }
 
     /// Adds a failure that has happened `count` times to the record.
-    pub(crate) fn record(&self, mut client: FailingClient, mut failure: Failure, count: u64) {
+    pub fn record(&self, mut client: FailingClient, mut failure: Failure, count: u64) {
         for text in
             [&mut failure.text, &mut failure.hint].into_iter().chain(&mut client.name).chain(&mut client.user)
         {

@@ -58,7 +58,7 @@ const NODE_METRIC_NAMES: [&str; 18] = [
 const NODE_METRIC_COUNT: usize = NODE_METRIC_NAMES.len() + MessageCounts::COUNT;
 
 #[derive(Debug, Default)]
-pub(crate) struct Histories {
+pub struct Histories {
     node: History<NODE_METRIC_COUNT>,
     queues: Map<u64, ObjectHistory<QUEUE_METRIC_COUNT>>,
     queue_slots: HistorySlots,
@@ -82,7 +82,7 @@ fn concatenate<const N: usize>(
 }
 
 impl Histories {
-    pub(crate) fn record_node(&mut self, node: &NodeStats, now_ms: u64) {
+    pub fn record_node(&mut self, node: &NodeStats, now_ms: u64) {
         let (queues, churn) = (node.queues(), &node.churn);
         let own = [
             queues.ready,
@@ -108,17 +108,17 @@ impl Histories {
     }
 
     /// Returns the current message rates of the node's clients.
-    pub(crate) fn node_rates(&self) -> Vec<f32> {
+    pub fn node_rates(&self) -> Vec<f32> {
         let rates = self.node.rates().map(|rates| rates[NODE_METRIC_NAMES.len()..].to_vec());
         rates.unwrap_or_else(|| vec![0.0; MessageCounts::COUNT])
     }
 
-    pub(crate) fn node(&self, spans: Spans, now_ms: u64) -> Series {
+    pub fn node(&self, spans: Spans, now_ms: u64) -> Series {
         self.node.series(NODE_METRIC_NAMES.iter().chain(&MessageCounts::NAMES), spans, now_ms)
     }
 
     /// Starts a round of samples. Returns the queues that need one even if they have not changed.
-    pub(crate) fn start_round(&mut self) -> Set<QueueId> {
+    pub fn start_round(&mut self) -> Set<QueueId> {
         self.queue_slots.start_round(HISTORIES_MAX);
         self.exchange_slots.start_round(HISTORIES_MAX);
         self.vhost_slots.start_round(VHOST_HISTORIES_MAX);
@@ -126,7 +126,7 @@ impl Histories {
     }
 
     /// Records a sample of a queue, if the queue was recently active.
-    pub(crate) fn record_queue(&mut self, queue: &QueueStats, now_ms: u64) {
+    pub fn record_queue(&mut self, queue: &QueueStats, now_ms: u64) {
         if queue.active_ms + QUEUE_EXPIRY_MS < now_ms || queue.counts.is_zero() && queue.messages() == 0 {
             self.queues.remove(&queue.id);
             return;
@@ -149,7 +149,7 @@ impl Histories {
 
     /// Ends the samples of the queues, and forgets those that this node no longer leads. `unanswered` are the watched queues
     /// that have not had a sample.
-    pub(crate) fn end_queue_samples(&mut self, unanswered: &Set<QueueId>, totals: &OwnTotals, now_ms: u64) {
+    pub fn end_queue_samples(&mut self, unanswered: &Set<QueueId>, totals: &OwnTotals, now_ms: u64) {
         self.sampled_ms = now_ms;
         for id in unanswered {
             self.queues.remove(&id.0);
@@ -167,13 +167,13 @@ impl Histories {
     }
 
     /// Returns the histories of a queue, if they are kept.
-    pub(crate) fn queue(&self, id: u64, spans: Spans, now_ms: u64) -> Option<Series> {
+    pub fn queue(&self, id: u64, spans: Spans, now_ms: u64) -> Option<Series> {
         let names = QUEUE_METRIC_NAMES.iter().chain(&MessageCounts::NAMES);
         Some(self.queues.get(&id)?.samples()?.series(names, spans, now_ms))
     }
 
     /// Records samples of exchanges, and removes all others.
-    pub(crate) fn record_exchanges(&mut self, all: &[(ExchangeKey, ExchangeCounts)], now_ms: u64) {
+    pub fn record_exchanges(&mut self, all: &[(ExchangeKey, ExchangeCounts)], now_ms: u64) {
         for (key, counts) in all {
             let history = self.exchanges.entry(key.clone()).or_default();
             history.record(now_ms, counts.to_array(), &mut self.exchange_slots);
@@ -186,17 +186,17 @@ impl Histories {
     }
 
     /// Returns the current message rates of an exchange.
-    pub(crate) fn exchange_rates(&self, key: &ExchangeKey) -> [f32; ExchangeCounts::COUNT] {
+    pub fn exchange_rates(&self, key: &ExchangeKey) -> [f32; ExchangeCounts::COUNT] {
         self.exchanges.get(key).map(ObjectHistory::rates).unwrap_or_default()
     }
 
     /// Returns the histories of an exchange, if they are kept.
-    pub(crate) fn exchange(&self, key: &ExchangeKey, spans: Spans, now_ms: u64) -> Option<Series> {
+    pub fn exchange(&self, key: &ExchangeKey, spans: Spans, now_ms: u64) -> Option<Series> {
         Some(self.exchanges.get(key)?.samples()?.series(&ExchangeCounts::NAMES, spans, now_ms))
     }
 
     /// Records samples of vhosts, and removes all others.
-    pub(crate) fn record_vhosts(&mut self, all: &[(Arc<str>, VhostCounts)], totals: &OwnTotals, now_ms: u64) {
+    pub fn record_vhosts(&mut self, all: &[(Arc<str>, VhostCounts)], totals: &OwnTotals, now_ms: u64) {
         let mut before = std::mem::take(&mut self.vhosts);
         for (name, counts) in all {
             let mut history = before.remove(name).unwrap_or_default();
@@ -209,7 +209,7 @@ impl Histories {
     }
 
     /// Returns the current rates of a vhost: network traffic and messages.
-    pub(crate) fn vhost_rates(&self, name: &str) -> (TrafficRates, [f32; MessageCounts::COUNT]) {
+    pub fn vhost_rates(&self, name: &str) -> (TrafficRates, [f32; MessageCounts::COUNT]) {
         let Some(history) = self.vhosts.get(name) else { return Default::default() };
         let rates = history.rates();
         let traffic = TrafficRates { recv_oct: rates[4], send_oct: rates[5] };
@@ -217,7 +217,7 @@ impl Histories {
     }
 
     /// Returns the histories of a vhost, if they are kept.
-    pub(crate) fn vhost(&self, name: &str, spans: Spans, now_ms: u64) -> Option<Series> {
+    pub fn vhost(&self, name: &str, spans: Spans, now_ms: u64) -> Option<Series> {
         let names = VHOST_METRIC_NAMES.iter().chain(&MessageCounts::NAMES);
         Some(self.vhosts.get(name)?.samples()?.series(names, spans, now_ms))
     }

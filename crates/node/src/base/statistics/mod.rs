@@ -14,15 +14,15 @@
 //! - `registry`: connections, consumers and counts reported by clients
 //! - `totals`: sums over several queues
 
-pub(crate) mod episodes;
-pub(crate) mod failures;
-mod histories;
-pub(crate) mod history;
-pub(crate) mod model;
+pub mod episodes;
+pub mod failures;
+pub mod histories;
+pub mod history;
+pub mod model;
 mod protocol;
-pub(crate) mod queues;
+pub mod queues;
 mod recent_keys;
-pub(crate) mod registry;
+pub mod registry;
 mod totals;
 
 pub use warren_storage::log::SYNC_BUCKETS_US;
@@ -38,7 +38,7 @@ pub use model::{
 };
 pub use protocol::ClientProtocol;
 pub use recent_keys::RecentKeys;
-pub(crate) use registry::{
+pub use registry::{
     ClientCounts, ClientSlots, ConnectionActivity, ConnectionRecord, ConsumerRecord, Statistics,
     TotalsByType, type_index,
 };

@@ -73,7 +73,7 @@ impl ConnectionDetails {
 }
 
 /// Returns the name that a client has chosen for its connection.
-pub(crate) fn client_name(client_properties: &FieldTable) -> Option<&str> {
+pub fn client_name(client_properties: &FieldTable) -> Option<&str> {
     let value = client_properties.inner().get("connection_name")?;
     value.as_long_string().map(|text| std::str::from_utf8(text.as_bytes()).unwrap_or_default())
 }

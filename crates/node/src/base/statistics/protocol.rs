@@ -12,7 +12,7 @@ pub enum ClientProtocol {
 }
 
 impl ClientProtocol {
-    pub(crate) const ALL: [Self; 5] = [Self::Amqp091, Self::Amqp10, Self::Stomp, Self::Mqtt311, Self::Mqtt50];
+    pub const ALL: [Self; 5] = [Self::Amqp091, Self::Amqp10, Self::Stomp, Self::Mqtt311, Self::Mqtt50];
 
     /// Returns the name that RabbitMQ shows for a connection. A negotiated version may follow it.
     #[must_use]

@@ -20,11 +20,11 @@ use crate::base::statistics::Statistics;
 pub(crate) const QUEUES_PER_REQUEST: usize = 512;
 
 /// Timeout for local shards and groups. They always answer, but may be slow on a busy machine.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A task that follows the changes of all queues. Shards keep a list of changed queues for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Observer {
+pub enum Observer {
     /// Any request that needs only the totals.
     Totals,
     Sampler,
@@ -37,11 +37,11 @@ impl Observer {
 
 /// The reply to [`QueueStatsRequest::Changes`].
 #[derive(Debug)]
-pub(crate) struct QueueChanges {
+pub struct QueueChanges {
     /// Empty for [`Observer::Totals`].
-    pub(crate) changed: Vec<QueueStats>,
+    pub changed: Vec<QueueStats>,
     /// The number of changed queues that did not fit into this reply.
-    pub(crate) remaining: usize,
+    pub remaining: usize,
     pub(crate) totals: Option<ShardTotals>,
 }
 
@@ -55,29 +55,29 @@ pub(crate) struct ShardTotals {
 
 /// A queue whose messages wait because it has no consumer. That deserves a finding although nothing changes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct UnconsumedQueue {
-    pub(crate) id: QueueId,
+pub struct UnconsumedQueue {
+    pub id: QueueId,
     /// The number of ready and delayed messages.
-    pub(crate) waiting: u64,
-    pub(crate) ready_bytes: u64,
-    pub(crate) oldest_ms: Option<u64>,
-    pub(crate) had_consumer: bool,
+    pub waiting: u64,
+    pub ready_bytes: u64,
+    pub oldest_ms: Option<u64>,
+    pub had_consumer: bool,
 }
 
 /// The totals of all queues that this node leads.
 #[derive(Debug, Default)]
-pub(crate) struct OwnTotals {
+pub struct OwnTotals {
     /// Their counters include the queues that were deleted.
-    pub(crate) by_type: TotalsByType,
-    pub(crate) by_vhost: Map<Arc<str>, QueueTotals>,
+    pub by_type: TotalsByType,
+    pub by_vhost: Map<Arc<str>, QueueTotals>,
     /// Only for [`Observer::Findings`].
-    pub(crate) unconsumed: Vec<UnconsumedQueue>,
+    pub unconsumed: Vec<UnconsumedQueue>,
 }
 
 impl OwnTotals {
     /// Whether an observer that remembers something about this number of queues should forget those that it does not
     /// watch. It never learns that a quiet queue was deleted or has another leader now.
-    pub(crate) fn are_mostly_gone(&self, remembered: usize) -> bool {
+    pub fn are_mostly_gone(&self, remembered: usize) -> bool {
         remembered as u64 > 2 * self.by_type.iter().map(|totals| totals.queues).sum::<u64>() + 1000
     }
 }
@@ -153,7 +153,7 @@ async fn query_owners<T>(
 }
 
 /// Returns statistics of those `queues` that this node leads.
-pub(crate) async fn own_queue_stats(
+pub async fn own_queue_stats(
     mailboxes: &QueueMailboxes,
     statistics: &Statistics,
     queues: &[Arc<QueueEntry>],
@@ -170,10 +170,7 @@ pub(crate) async fn own_queue_stats(
 }
 
 /// Returns the stored bytes of those `queues` that this node leads.
-pub(crate) async fn own_stored_bytes(
-    mailboxes: &QueueMailboxes,
-    queues: &[Arc<QueueEntry>],
-) -> Vec<(QueueId, u64)> {
+pub async fn own_stored_bytes(mailboxes: &QueueMailboxes, queues: &[Arc<QueueEntry>]) -> Vec<(QueueId, u64)> {
     let (owners, mut sizes) = (by_owner(mailboxes, queues.iter()), Vec::new());
     let request = |queues, reply| QueueStatsRequest::StoredBytes { queues, reply };
     query_owners(mailboxes, &owners, request, |more| sizes.extend(more)).await;
@@ -181,13 +178,13 @@ pub(crate) async fn own_stored_bytes(
 }
 
 /// Returns the totals of all queues that this node leads.
-pub(crate) async fn own_queue_totals(mailboxes: &QueueMailboxes, statistics: &Statistics) -> OwnTotals {
+pub async fn own_queue_totals(mailboxes: &QueueMailboxes, statistics: &Statistics) -> OwnTotals {
     query_changes(mailboxes, statistics, Observer::Totals, drop).await
 }
 
 /// Like [`own_queue_totals`], and passes statistics to `visit` in batches: those of the queues that have changed since the
 /// observer's last call, and those of the `watched` queues that this node still leads.
-pub(crate) async fn observe_own_queues(
+pub async fn observe_own_queues(
     current_topology: &CurrentTopology,
     mailboxes: &QueueMailboxes,
     statistics: &Statistics,

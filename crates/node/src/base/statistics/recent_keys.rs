@@ -11,16 +11,16 @@ pub struct RecentKeys(Vec<String>);
 
 impl RecentKeys {
     /// Returns the keys, the latest first.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
 
-    pub(crate) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         self.0.retain(|key| keep(key));
     }
 
     /// Makes a key the latest one.
-    pub(crate) fn add(&mut self, key: &str) {
+    pub fn add(&mut self, key: &str) {
         if let Some(at) = self.0.iter().position(|known| known == key) {
             self.0[..=at].rotate_right(1);
         } else {
@@ -30,7 +30,7 @@ impl RecentKeys {
     }
 
     /// Adds keys that count as later than the present ones.
-    pub(crate) fn add_all(&mut self, later: &Self) {
+    pub fn add_all(&mut self, later: &Self) {
         later.0.iter().rev().for_each(|key| self.add(key));
     }
 }

@@ -12,6 +12,7 @@ use warren_broker::exit::MessageFlow;
 use warren_broker::ids::ConnectionId;
 use warren_broker::queue::{ConsumerId, DeathReason};
 use warren_broker::topology::QueueEntry;
+use warren_platform::sync::lock;
 use warren_storage::DamageCount;
 use warren_storage::log::LogMetrics;
 
@@ -29,32 +30,31 @@ use super::model::{
 use crate::base::concurrent_map::ConcurrentMap;
 use crate::base::refused_publishes::RefusedPublishes;
 use crate::base::tls::TlsSession;
-use crate::lock;
 
 /// An open connection.
 #[derive(Debug)]
-pub(crate) struct ConnectionRecord {
-    pub(crate) id: ConnectionId,
-    pub(crate) peer: SocketAddr,
-    pub(crate) local: SocketAddr,
-    pub(crate) user: Box<str>,
-    pub(crate) vhost: Box<str>,
+pub struct ConnectionRecord {
+    pub id: ConnectionId,
+    pub peer: SocketAddr,
+    pub local: SocketAddr,
+    pub user: Box<str>,
+    pub vhost: Box<str>,
     pub(crate) auth_mechanism: Box<str>,
-    pub(crate) tls: Option<Arc<TlsSession>>,
-    pub(crate) protocol: ClientProtocol,
+    pub tls: Option<Arc<TlsSession>>,
+    pub protocol: ClientProtocol,
     /// As operators see it, with the transport.
     pub(crate) protocol_name: String,
-    pub(crate) client_properties: Arc<FieldTable>,
+    pub client_properties: Arc<FieldTable>,
     pub(crate) timeout_s: u16,
-    pub(crate) frame_max: u32,
-    pub(crate) channel_max: u16,
+    pub frame_max: u32,
+    pub channel_max: u16,
     pub(crate) connected_at_ms: u64,
     pub(crate) activity: ConnectionActivity,
 }
 
 /// Statistics that the connection's task has published, and samples of them.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionActivity {
+pub struct ConnectionActivity {
     stats: Mutex<ConnectionStats>,
     samples: Mutex<ConnectionSamples>,
 }
@@ -70,25 +70,25 @@ struct ConnectionSamples {
 
 /// Limits the histories of connections and channels.
 #[derive(Debug, Default)]
-pub(crate) struct ClientSlots {
+pub struct ClientSlots {
     connections: HistorySlots,
     channels: HistorySlots,
 }
 
 impl ClientSlots {
     /// Starts a round of samples of all connections.
-    pub(crate) fn start_round(&mut self) {
+    pub fn start_round(&mut self) {
         self.connections.start_round(HISTORIES_MAX);
         self.channels.start_round(HISTORIES_MAX);
     }
 }
 
 impl ConnectionRecord {
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         format!("{} -> {}", self.peer, self.local)
     }
 
-    pub(crate) fn details(&self, node: &str) -> ConnectionDetails {
+    pub fn details(&self, node: &str) -> ConnectionDetails {
         ConnectionDetails {
             id: self.id,
             node: node.to_owned(),
@@ -108,17 +108,17 @@ impl ConnectionRecord {
     }
 
     /// Updates the published statistics. Called by the connection's task only.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut ConnectionStats)) {
+    pub fn update(&self, change: impl FnOnce(&mut ConnectionStats)) {
         change(&mut lock(&self.activity.stats));
     }
 
     /// Calls `read` with the published statistics.
-    pub(crate) fn with_stats<T>(&self, read: impl FnOnce(&ConnectionStats) -> T) -> T {
+    pub fn with_stats<T>(&self, read: impl FnOnce(&ConnectionStats) -> T) -> T {
         read(&lock(&self.activity.stats))
     }
 
     /// Returns the published statistics with current rates.
-    pub(crate) fn stats(&self) -> ConnectionStats {
+    pub fn stats(&self) -> ConnectionStats {
         let mut stats = lock(&self.activity.stats).clone();
         let samples = lock(&self.activity.samples);
         let [recv_oct, send_oct] = samples.traffic.rates();
@@ -130,7 +130,7 @@ impl ConnectionRecord {
     }
 
     /// Takes a sample. Idle connections get no history, because there may be very many of them.
-    pub(crate) fn sample(&self, now_ms: u64, slots: &mut ClientSlots) {
+    pub fn sample(&self, now_ms: u64, slots: &mut ClientSlots) {
         let stats = lock(&self.activity.stats);
         let mut samples = lock(&self.activity.samples);
         let mut before = std::mem::take(&mut samples.channels).into_iter().peekable();
@@ -147,12 +147,12 @@ impl ConnectionRecord {
     }
 
     /// Returns the history of the network traffic, if it is kept.
-    pub(crate) fn history(&self, spans: Spans, now_ms: u64) -> Option<Series> {
+    pub fn history(&self, spans: Spans, now_ms: u64) -> Option<Series> {
         Some(lock(&self.activity.samples).traffic.samples()?.series(&["recv_oct", "send_oct"], spans, now_ms))
     }
 
     /// Returns the histories of a channel, if they are kept.
-    pub(crate) fn channel_history(&self, number: u16, spans: Spans, now_ms: u64) -> Option<Series> {
+    pub fn channel_history(&self, number: u16, spans: Spans, now_ms: u64) -> Option<Series> {
         let samples = lock(&self.activity.samples);
         Some(samples.channel(number)?.samples()?.series(&MessageCounts::NAMES, spans, now_ms))
     }
@@ -177,23 +177,23 @@ fn tls_details(tls: &TlsSession) -> TlsDetails {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct ConsumerRecord {
-    pub(crate) id: ConsumerId,
-    pub(crate) connection: Arc<ConnectionRecord>,
-    pub(crate) channel: u16,
-    pub(crate) tag: Bytes,
-    pub(crate) queue: Arc<QueueEntry>,
-    pub(crate) no_ack: bool,
-    pub(crate) exclusive: bool,
-    pub(crate) prefetch: u16,
-    pub(crate) priority: i32,
-    pub(crate) arguments: FieldTable,
-    pub(crate) timeout_ms: Option<u64>,
+pub struct ConsumerRecord {
+    pub id: ConsumerId,
+    pub connection: Arc<ConnectionRecord>,
+    pub channel: u16,
+    pub tag: Bytes,
+    pub queue: Arc<QueueEntry>,
+    pub no_ack: bool,
+    pub exclusive: bool,
+    pub prefetch: u16,
+    pub priority: i32,
+    pub arguments: FieldTable,
+    pub timeout_ms: Option<u64>,
 }
 
 impl ConsumerRecord {
     /// `now_ms` is the time of the system clock.
-    pub(crate) fn details(&self, node: &str, now_ms: u64) -> ConsumerDetails {
+    pub fn details(&self, node: &str, now_ms: u64) -> ConsumerDetails {
         let held = self.connection.with_stats(|stats| {
             let at = stats.held_deliveries.binary_search_by_key(&self.id, |held| held.consumer).ok()?;
             Some(stats.held_deliveries[at])
@@ -250,14 +250,14 @@ impl<const N: usize> AtomicCounts<N> {
 
 /// Counts of a client since its last report.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ClientCounts {
-    pub(crate) messages: MessageCounts,
-    pub(crate) received_confirm: u64,
-    pub(crate) routed: u64,
-    pub(crate) traffic: Traffic,
+pub struct ClientCounts {
+    pub messages: MessageCounts,
+    pub received_confirm: u64,
+    pub routed: u64,
+    pub traffic: Traffic,
     /// Messages by size: one bucket for each of [`SIZE_BOUNDS_BYTES`], and one for larger messages.
-    pub(crate) sizes: [u64; SIZE_BOUNDS_BYTES.len() + 1],
-    pub(crate) size_sum: u64,
+    pub sizes: [u64; SIZE_BOUNDS_BYTES.len() + 1],
+    pub size_sum: u64,
     /// Bucket of the last message, and its bounds. Most messages have about the same size as the previous
     /// one.
     last_size_index: usize,
@@ -289,14 +289,14 @@ impl ClientCounts {
 
 /// Network traffic and messages of the clients of a vhost.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct VhostCounts {
-    pub(crate) recv_oct: u64,
-    pub(crate) send_oct: u64,
-    pub(crate) messages: MessageCounts,
+pub struct VhostCounts {
+    pub recv_oct: u64,
+    pub send_oct: u64,
+    pub messages: MessageCounts,
 }
 
 /// Vhost and name of an exchange.
-pub(crate) type ExchangeKey = (Box<str>, Box<str>);
+pub type ExchangeKey = (Box<str>, Box<str>);
 
 /// The sum of the [`ClientCounts`] of one protocol.
 #[derive(Debug, Default)]
@@ -310,10 +310,10 @@ struct ClientTotals {
 
 /// Statistics reported by the node's tasks.
 #[derive(Debug, Default)]
-pub(crate) struct Statistics {
-    pub(crate) connections: ConcurrentMap<ConnectionId, Arc<ConnectionRecord>>,
-    pub(crate) consumers: ConcurrentMap<ConsumerId, Arc<ConsumerRecord>>,
-    pub(crate) refused_publishes: RefusedPublishes,
+pub struct Statistics {
+    pub connections: ConcurrentMap<ConnectionId, Arc<ConnectionRecord>>,
+    pub consumers: ConcurrentMap<ConsumerId, Arc<ConsumerRecord>>,
+    pub refused_publishes: RefusedPublishes,
     /// For each exchange: its counts, and the keys and the episode of its latest unroutable publishes.
     exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys, Episode)>,
     habits: Mutex<Habits>,
@@ -336,17 +336,17 @@ pub(crate) struct Statistics {
 
 impl Statistics {
     /// Clients choose how large the records are, so they are read outside the map, which new connections need.
-    pub(crate) fn connection_records(&self) -> Vec<Arc<ConnectionRecord>> {
+    pub fn connection_records(&self) -> Vec<Arc<ConnectionRecord>> {
         self.connections.iter().map(|record| Arc::clone(&record)).collect()
     }
 
     /// Like [`Self::connection_records`], for consumers.
-    pub(crate) fn consumer_records(&self) -> Vec<Arc<ConsumerRecord>> {
+    pub fn consumer_records(&self) -> Vec<Arc<ConsumerRecord>> {
         self.consumers.iter().map(|record| Arc::clone(&record)).collect()
     }
 
     /// Sets all counts of messages and clients to zero, and forgets their histories.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         self.exchanges.clear();
         self.vhosts.clear();
         *lock(&self.habits) = Habits::default();
@@ -372,7 +372,7 @@ impl Statistics {
     }
 
     /// Returns the sum of the counts of all clients with these protocols.
-    pub(crate) fn client_counts(&self, protocols: &[ClientProtocol]) -> ClientCounts {
+    pub fn client_counts(&self, protocols: &[ClientProtocol]) -> ClientCounts {
         let sum = ClientTotals::default();
         for totals in protocols.iter().map(|protocol| &self.clients[*protocol as usize]) {
             sum.messages.add(totals.messages.get());
@@ -392,21 +392,21 @@ impl Statistics {
         }
     }
 
-    pub(crate) fn set_log_metrics(&self, log: LogMetrics) {
+    pub fn set_log_metrics(&self, log: LogMetrics) {
         let _ = self.log.set(log);
     }
 
     /// See [`LogMetrics::disk_delay_ms`].
-    pub(crate) fn disk_delay_ms(&self) -> u64 {
+    pub fn disk_delay_ms(&self) -> u64 {
         self.log.get().map_or(0, LogMetrics::disk_delay_ms)
     }
 
-    pub(crate) fn set_damage(&self, damage: DamageCount) {
+    pub fn set_damage(&self, damage: DamageCount) {
         *lock(&self.damage) = damage;
     }
 
     /// Returns disk use and activity.
-    pub(crate) fn storage_stats(&self) -> StorageStats {
+    pub fn storage_stats(&self) -> StorageStats {
         let log = self.log.get().map(LogMetrics::stats).unwrap_or_default();
         let damage = *lock(&self.damage);
         StorageStats {
@@ -443,7 +443,7 @@ impl Statistics {
     }
 
     /// Returns the exchanges with recent unroutable publishes, sorted.
-    pub(crate) fn unroutable(&self, now_ms: u64) -> Vec<(ExchangeKey, RecentKeys, Episode)> {
+    pub fn unroutable(&self, now_ms: u64) -> Vec<(ExchangeKey, RecentKeys, Episode)> {
         let recent = self.exchanges.iter().filter(|entry| !entry.2.is_over(UNROUTABLE_MEMORY_MS, now_ms));
         let mut recent: Vec<_> =
             recent.map(|entry| (entry.key().clone(), entry.1.clone(), entry.2)).collect();
@@ -457,22 +457,22 @@ impl Statistics {
         lock(&self.habits).note(habit, client_name(&connection.client_properties), now_ms);
     }
 
-    pub(crate) fn habits(&self, now_ms: u64) -> Habits {
+    pub fn habits(&self, now_ms: u64) -> Habits {
         let mut habits = lock(&self.habits);
         habits.forget_ended(now_ms);
         habits.clone()
     }
 
-    pub(crate) fn unroutable_keys(&self, key: &ExchangeKey) -> RecentKeys {
+    pub fn unroutable_keys(&self, key: &ExchangeKey) -> RecentKeys {
         self.exchanges.get(key).map(|entry| entry.1.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn exchanges(&self) -> Vec<(ExchangeKey, ExchangeCounts)> {
+    pub fn exchanges(&self) -> Vec<(ExchangeKey, ExchangeCounts)> {
         self.exchanges.iter().map(|entry| (entry.key().clone(), entry.value().0)).collect()
     }
 
     /// Removes deleted exchanges.
-    pub(crate) fn retain_exchanges(&self, exists: impl Fn(&str, &str) -> bool) {
+    pub fn retain_exchanges(&self, exists: impl Fn(&str, &str) -> bool) {
         self.exchanges.retain(|(vhost, name), _| exists(vhost, name));
     }
 
@@ -484,12 +484,12 @@ impl Statistics {
         sum.messages.add(&counts.messages);
     }
 
-    pub(crate) fn vhost_counts(&self, vhost: &str) -> VhostCounts {
+    pub fn vhost_counts(&self, vhost: &str) -> VhostCounts {
         self.vhosts.get(vhost).map(|counts| *counts).unwrap_or_default()
     }
 
     /// Removes deleted vhosts.
-    pub(crate) fn retain_vhosts(&self, exists: impl Fn(&str) -> bool) {
+    pub fn retain_vhosts(&self, exists: impl Fn(&str) -> bool) {
         self.vhosts.retain(|name, _| exists(name));
     }
 
@@ -498,7 +498,7 @@ impl Statistics {
         change(&mut lock(&self.churn));
     }
 
-    pub(crate) fn churn(&self) -> Churn {
+    pub fn churn(&self) -> Churn {
         *lock(&self.churn)
     }
 
@@ -526,7 +526,7 @@ impl Statistics {
             .add(DeadLetterCounts { undeliverable, dropped, ..DeadLetterCounts::default() }.to_array());
     }
 
-    pub(crate) fn deaths(&self) -> DeadLetterCounts {
+    pub fn deaths(&self) -> DeadLetterCounts {
         DeadLetterCounts::from_array(self.deaths.get())
     }
 
@@ -549,19 +549,19 @@ impl Statistics {
         *lock(&self.deleted_queues)
     }
 
-    pub(crate) fn failures(&self) -> MutexGuard<'_, Failures> {
+    pub fn failures(&self) -> MutexGuard<'_, Failures> {
         lock(&self.failures)
     }
 
-    pub(crate) fn histories(&self) -> MutexGuard<'_, Histories> {
+    pub fn histories(&self) -> MutexGuard<'_, Histories> {
         lock(&self.histories)
     }
 
-    pub(crate) fn update_resources(&self, change: impl FnOnce(&mut ResourceStats)) {
+    pub fn update_resources(&self, change: impl FnOnce(&mut ResourceStats)) {
         change(&mut lock(&self.resources));
     }
 
-    pub(crate) fn resources(&self) -> ResourceStats {
+    pub fn resources(&self) -> ResourceStats {
         lock(&self.resources).clone()
     }
 
@@ -569,15 +569,15 @@ impl Statistics {
         self.cold_reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_cold_bytes(&self, bytes: u64) {
+    pub fn set_cold_bytes(&self, bytes: u64) {
         self.cold_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 
 /// Index of a queue type in [`TotalsByType`].
-pub(crate) fn type_index(queue_type: QueueType) -> usize {
+pub fn type_index(queue_type: QueueType) -> usize {
     queue_type as usize
 }
 
 /// Totals of classic queues, quorum queues and streams, in this order; see [`type_index`].
-pub(crate) type TotalsByType = [QueueTotals; QueueType::ALL.len()];
+pub type TotalsByType = [QueueTotals; QueueType::ALL.len()];

@@ -12,38 +12,38 @@ use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use warren_config::Secret;
+use warren_platform::sync::lock;
 use x509_parser::pem::Pem;
 
 use super::ReloadOutcome;
-use crate::lock;
 
 /// A file that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{file}: {reason}")]
-pub(crate) struct FileError {
+pub struct FileError {
     file: PathBuf,
     reason: String,
 }
 
 impl FileError {
-    pub(crate) fn new(file: &Path, reason: &dyn fmt::Display) -> Self {
+    pub fn new(file: &Path, reason: &dyn fmt::Display) -> Self {
         Self { file: file.to_owned(), reason: reason.to_string() }
     }
 
-    pub(crate) fn file(&self) -> &Path {
+    pub fn file(&self) -> &Path {
         &self.file
     }
 }
 
 /// Reads the certificates of a file; at least one is required.
-pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
+pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let found = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let found = found.map_err(|error| FileError::new(file, &error))?;
     if found.is_empty() { Err(FileError::new(file, &"it contains no certificate")) } else { Ok(found) }
 }
 
 /// Reads a file of certificate authorities.
-pub(crate) fn authorities(file: &Path) -> Result<RootCertStore, FileError> {
+pub fn authorities(file: &Path) -> Result<RootCertStore, FileError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
         roots.add(certificate).map_err(|error| FileError::new(file, &error))?;
@@ -52,12 +52,12 @@ pub(crate) fn authorities(file: &Path) -> Result<RootCertStore, FileError> {
 }
 
 /// Reads the private key of a file, which must not be encrypted.
-pub(crate) fn key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
+pub fn key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     key_with_password(file, None)
 }
 
 /// Reads the private key of a file, and decrypts it if necessary (RFC 5958, section 3).
-pub(crate) fn key_with_password(
+pub fn key_with_password(
     file: &Path,
     password: Option<&Secret>,
 ) -> Result<PrivateKeyDer<'static>, FileError> {
@@ -93,7 +93,7 @@ pub(crate) fn key_with_password(
 
 /// A value created from files and replaced when they change. If the new files are invalid, the old value
 /// stays.
-pub(crate) struct ReloadableFiles<T> {
+pub struct ReloadableFiles<T> {
     files: Vec<PathBuf>,
     stamps: Mutex<FileStamps>,
     make: Box<dyn Fn() -> Result<T, FileError> + Send + Sync>,
@@ -111,7 +111,7 @@ struct FileStamps {
 
 impl<T> ReloadableFiles<T> {
     /// Creates the value for the first time. `make` reads the files.
-    pub(crate) fn load(
+    pub fn load(
         files: Vec<PathBuf>,
         make: impl Fn() -> Result<T, FileError> + Send + Sync + 'static,
     ) -> Result<Self, FileError> {
@@ -122,13 +122,13 @@ impl<T> ReloadableFiles<T> {
     }
 
     /// Returns the current value.
-    pub(crate) fn get(&self) -> Arc<T> {
+    pub fn get(&self) -> Arc<T> {
         self.current.load_full()
     }
 
     /// Reloads the files if they have changed and were the same at the last two checks, because writing
     /// several files takes a moment.
-    pub(crate) fn reload_if_changed(&self) -> ReloadOutcome {
+    pub fn reload_if_changed(&self) -> ReloadOutcome {
         let now = stamps(&self.files);
         {
             let mut seen = lock(&self.stamps);
@@ -142,7 +142,7 @@ impl<T> ReloadableFiles<T> {
     }
 
     /// Reloads the files even if they have not changed.
-    pub(crate) fn reload(&self) -> ReloadOutcome {
+    pub fn reload(&self) -> ReloadOutcome {
         self.read(stamps(&self.files))
     }
 

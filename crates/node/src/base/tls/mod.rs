@@ -11,7 +11,7 @@
 
 mod distinguished_name;
 mod expiry;
-pub(crate) mod files;
+pub mod files;
 mod peer;
 mod refusal;
 mod server_names;
@@ -52,6 +52,18 @@ pub enum ReloadOutcome {
     Failed(String),
 }
 
+impl ReloadOutcome {
+    pub fn log(&self) {
+        match self {
+            Self::Unchanged => {}
+            Self::Changed => tracing::info!("certificates reloaded: they apply to new connections"),
+            Self::Failed(reason) => {
+                tracing::error!(reason, "cannot use the new certificates: the previous ones stay in use");
+            }
+        }
+    }
+}
+
 impl Tls {
     /// Loads the files.
     ///
@@ -65,7 +77,7 @@ impl Tls {
     }
 
     /// Reloads the files if they have changed.
-    pub(crate) fn reload_if_changed(&self) -> ReloadOutcome {
+    pub fn reload_if_changed(&self) -> ReloadOutcome {
         self.0.reload_if_changed()
     }
 

@@ -37,7 +37,7 @@ pub struct PeerCertificate {
 }
 
 impl TlsSession {
-    pub(crate) fn of(state: &CommonState) -> Self {
+    pub fn of(state: &CommonState) -> Self {
         let version = match state.protocol_version() {
             Some(ProtocolVersion::TLSv1_2) => "tlsv1.2",
             Some(ProtocolVersion::TLSv1_3) => "tlsv1.3",

@@ -13,7 +13,7 @@ use super::identity::{Identity, Token};
 
 /// Permissions of an identity in a vhost, as of one version of the topology.
 #[derive(Clone, Debug)]
-pub(crate) struct VhostAccess {
+pub struct VhostAccess {
     source: AccessSource,
     /// See [`Identity::client_id`].
     client_id: Option<Arc<str>>,
@@ -29,7 +29,7 @@ enum AccessSource {
 }
 
 impl VhostAccess {
-    pub(crate) fn of(identity: &Identity, vhost: &str, topology: &Topology) -> Self {
+    pub fn of(identity: &Identity, vhost: &str, topology: &Topology) -> Self {
         let source = if let Some(token) = &identity.token {
             AccessSource::Token(Arc::clone(token), vhost.into())
         } else {
@@ -39,7 +39,7 @@ impl VhostAccess {
         Self { source, client_id: identity.client_id.clone() }
     }
 
-    pub(crate) fn may_access_vhost(&self) -> bool {
+    pub fn may_access_vhost(&self) -> bool {
         match &self.source {
             AccessSource::Nothing => false,
             AccessSource::Rights(rights) => rights.permission.is_some(),
@@ -48,7 +48,7 @@ impl VhostAccess {
     }
 
     /// Returns whether the identity has this right on the queue or exchange `name`.
-    pub(crate) fn allows(&self, right: Right, name: &str) -> bool {
+    pub fn allows(&self, right: Right, name: &str) -> bool {
         let name = if name.is_empty() { DEFAULT_EXCHANGE } else { name };
         match &self.source {
             AccessSource::Nothing => false,
@@ -58,7 +58,7 @@ impl VhostAccess {
     }
 
     /// Checks the topic permissions for a routing key. Exchanges of other types accept every key.
-    pub(crate) fn check_key(
+    pub fn check_key(
         &self,
         topology: &Topology,
         right: Right,
@@ -78,14 +78,14 @@ impl VhostAccess {
 
     /// Returns whether messages with any routing key may be published to the exchange. Returns false if the
     /// permissions do not allow a definite answer.
-    pub(crate) fn allows_every_key(&self, topology: &Topology, vhost: &str, exchange: &str) -> bool {
+    pub fn allows_every_key(&self, topology: &Topology, vhost: &str, exchange: &str) -> bool {
         !is_topic(topology, vhost, exchange)
             || matches!(&self.source, AccessSource::Rights(rights) if !rights.topics.contains_key(exchange))
     }
 
     /// Returns whether messages with any routing key may be published to every exchange. Returns false if the
     /// permissions do not allow a definite answer.
-    pub(crate) fn allows_every_exchange(&self) -> bool {
+    pub fn allows_every_exchange(&self) -> bool {
         let AccessSource::Rights(rights) = &self.source else { return false };
         let writes_all = |permission: &Permission| permission.allows_all(Right::Write);
         rights.topics.is_empty() && rights.permission.as_ref().is_some_and(writes_all)
@@ -170,13 +170,7 @@ impl ObjectKind {
 }
 
 /// Builds the same error as RabbitMQ 4.
-pub(crate) fn access_refused(
-    right: Right,
-    kind: ObjectKind,
-    name: &str,
-    vhost: &str,
-    user: &str,
-) -> AmqpError {
+pub fn access_refused(right: Right, kind: ObjectKind, name: &str, vhost: &str, user: &str) -> AmqpError {
     let name = if name.is_empty() && kind == ObjectKind::Exchange { DEFAULT_EXCHANGE } else { name };
     let object = describe_object(kind.name(), name, vhost);
     let text = format!("{} access to {object} refused for user '{user}'", right.name());
@@ -198,7 +192,7 @@ fn key_refused(right: Right, exchange: &str, key: &str, vhost: &str, user: &str)
 }
 
 /// Builds the error for a user without access to a vhost.
-pub(crate) fn vhost_access_refused(vhost: &str, user: &str) -> AmqpError {
+pub fn vhost_access_refused(vhost: &str, user: &str) -> AmqpError {
     let text = format!("access to vhost '{vhost}' refused for user '{user}'");
     AmqpError::connection(ReplyCode::NotAllowed, text).with_cause(Cause::NoVhostAccess)
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 use warren_protocol::wire::truncate;
 
-use crate::lock;
+use warren_platform::sync::lock;
 
 /// Failures with the minimum delay, to allow for typing errors.
 const FREE_FAILURES: u32 = 3;
@@ -92,7 +92,7 @@ impl LoginThrottle {
     }
 
     /// Records the result of an attempt. Returns the delay of the refusal if it has failed.
-    pub(crate) fn record(
+    pub fn record(
         &self,
         protocol: LoginProtocol,
         source: IpAddr,
@@ -120,7 +120,7 @@ impl LoginThrottle {
 
     /// Returns whether to log the reason for a failed login. Limits the log lines of a client that retries
     /// all the time.
-    pub(crate) fn should_log(
+    pub fn should_log(
         &self,
         protocol: LoginProtocol,
         source: IpAddr,
@@ -212,7 +212,7 @@ impl AttemptEntry {
 }
 
 /// Returns a user name without the part that no existing name can have.
-pub(crate) fn shorten_user_name(user: &str) -> &str {
+pub fn shorten_user_name(user: &str) -> &str {
     truncate(user, NAME_BYTES_MAX)
 }
 

@@ -96,7 +96,7 @@ impl<'a> StoredHash<'a> {
     }
 
     /// Checks a password. An empty password never matches, as in RabbitMQ.
-    pub(crate) fn matches(self, password: &[u8]) -> bool {
+    pub fn matches(self, password: &[u8]) -> bool {
         if password.is_empty() {
             return false;
         }

@@ -13,28 +13,28 @@ pub struct Identity {
     /// User tags such as `administrator`, which grant access to the management API.
     pub tags: Vec<String>,
     /// Present if the user logged in with a token. Its scopes then replace the user's permissions.
-    pub(crate) token: Option<Arc<Token>>,
+    pub token: Option<Arc<Token>>,
     /// The ID of a client of MQTT, which topic permissions can name.
     pub(crate) client_id: Option<Arc<str>>,
 }
 
 /// A validated access token.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Token {
+pub struct Token {
     pub(crate) scopes: Scopes,
     /// Expiry time, Unix milliseconds.
-    pub(crate) expires_ms: u64,
+    pub expires_ms: u64,
     /// Made by the node with all permissions, not sent by a client.
     pub(crate) is_unrestricted: bool,
 }
 
 impl Identity {
     /// Creates an identity without tags.
-    pub(crate) fn named(name: &str) -> Self {
+    pub fn named(name: &str) -> Self {
         Self { name: name.into(), tags: Vec::new(), token: None, client_id: None }
     }
 
-    pub(crate) fn of(user: &User) -> Self {
+    pub fn of(user: &User) -> Self {
         Self {
             name: Arc::clone(&user.name),
             tags: user.tag_list().map(str::to_owned).collect(),
@@ -44,7 +44,7 @@ impl Identity {
     }
 
     /// Creates an identity that has all permissions in all vhosts, and may publish with any `user_id`.
-    pub(crate) fn unrestricted(name: &str) -> Self {
+    pub fn unrestricted(name: &str) -> Self {
         let all = ["configure:*/*", "write:*/*/*", "read:*/*/*", "tag:impersonator"];
         let scopes = Scopes::new(all.into_iter(), "");
         let token = Token { scopes, expires_ms: u64::MAX, is_unrestricted: true };
@@ -64,7 +64,7 @@ impl Identity {
         identity
     }
 
-    pub(crate) fn is_unrestricted(&self) -> bool {
+    pub fn is_unrestricted(&self) -> bool {
         self.token.as_ref().is_some_and(|token| token.is_unrestricted)
     }
 
@@ -86,7 +86,7 @@ impl Identity {
     }
 
     /// The tags of a user are looked up again, because a connection or a job may have outlasted them.
-    pub(crate) fn is_administrator(&self, topology: &Topology) -> bool {
+    pub fn is_administrator(&self, topology: &Topology) -> bool {
         if self.has_token() {
             return self.has_tag("administrator") || self.is_unrestricted();
         }
@@ -105,7 +105,7 @@ pub struct Requester {
 }
 
 impl Requester {
-    pub(crate) fn of(identity: &Identity) -> Self {
+    pub fn of(identity: &Identity) -> Self {
         Self {
             name: identity.name.to_string(),
             scopes: identity.token.as_ref().map(|token| token.scopes.clone()),
@@ -114,12 +114,12 @@ impl Requester {
     }
 
     /// Returns whether this is the same user. A token and a user with a password may have one name by chance.
-    pub(crate) fn is(&self, identity: &Identity) -> bool {
+    pub fn is(&self, identity: &Identity) -> bool {
         *self.name == *identity.name && self.scopes.is_some() == identity.has_token()
     }
 
     /// Returns an identity with the same permissions and tags.
-    pub(crate) fn identity(&self) -> Identity {
+    pub fn identity(&self) -> Identity {
         let token = |scopes| Arc::new(Token { scopes, expires_ms: u64::MAX, is_unrestricted: false });
         Identity {
             name: self.name.as_str().into(),
@@ -136,7 +136,7 @@ impl Requester {
 pub struct LoginError(pub String);
 
 impl LoginError {
-    pub(crate) fn new(reason: impl Into<String>) -> Self {
+    pub fn new(reason: impl Into<String>) -> Self {
         Self(reason.into())
     }
 }

@@ -31,7 +31,7 @@ pub struct LoginSource {
 impl LoginSource {
     /// Returns whether the login comes from this machine. A web page of another host does not, even if the
     /// browser runs here.
-    pub(crate) fn is_local(self) -> bool {
+    pub fn is_local(self) -> bool {
         self.address.to_canonical().is_loopback() && !self.may_be_foreign_page
     }
 }
@@ -41,7 +41,7 @@ impl LoginSource {
 ///
 /// # Errors
 /// Returns the reason for the log; do not send it to the client.
-pub(crate) async fn authenticate(
+pub async fn authenticate(
     clients: &Arc<Clients>,
     protocol: LoginProtocol,
     name: &str,
@@ -117,7 +117,7 @@ fn record(
 ///
 /// # Errors
 /// Returns the reason for the log; do not send it to the client.
-pub(crate) async fn authenticate_token(
+pub async fn authenticate_token(
     clients: &Arc<Clients>,
     protocol: LoginProtocol,
     token: &[u8],

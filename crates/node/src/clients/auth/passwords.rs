@@ -15,7 +15,7 @@ use crate::base::concurrent_map::ConcurrentMap;
 ///
 /// The cache holds keyed digests of hash and password, which are useless outside this process.
 #[derive(Debug, Default)]
-pub(crate) struct Passwords {
+pub struct Passwords {
     verified: ConcurrentMap<String, [u64; 2]>,
     keys: [RandomState; 2],
 }
@@ -29,7 +29,7 @@ impl Passwords {
 
     /// Checks a password. Takes milliseconds of CPU time, so call it in [`run_hashing`].
     #[must_use]
-    pub(crate) fn verify(&self, user: &str, hash: &str, password: &[u8]) -> bool {
+    pub fn verify(&self, user: &str, hash: &str, password: &[u8]) -> bool {
         // When many clients reconnect at once, only the first one computes the hash.
         if self.is_known(user, hash, password) {
             return true;
@@ -55,9 +55,7 @@ static HASHING_PERMITS: LazyLock<Semaphore> =
 ///
 /// # Errors
 /// If the work was aborted.
-pub(crate) async fn run_hashing<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
+pub async fn run_hashing<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     let turn = HASHING_PERMITS.acquire().await.map_err(|error| error.to_string())?;
     // Hold the permit until the work ends, even if the caller is cancelled.
     let worked = task::spawn_blocking(move || {
@@ -71,7 +69,7 @@ pub(crate) async fn run_hashing<T: Send + 'static>(
 ///
 /// # Errors
 /// If the system provides no random numbers.
-pub(crate) fn hash_password(password: &str) -> Result<String, String> {
+pub fn hash_password(password: &str) -> Result<String, String> {
     let params = Params::new(8 * 1024, 2, 1, None).map_err(|error| error.to_string())?;
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
     let mut salt = [0; 16];

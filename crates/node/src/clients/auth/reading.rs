@@ -49,18 +49,18 @@ impl<'a> Place<'a> {
 
 /// The user of a request for messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     identity: &'a Identity,
     /// `None` for operators, so that they own no exclusive queue.
     connection: Option<ConnectionId>,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn client(identity: &'a Identity, connection: ConnectionId) -> Self {
+    pub fn client(identity: &'a Identity, connection: ConnectionId) -> Self {
         Self { identity, connection: Some(connection) }
     }
 
-    pub(crate) fn operator(identity: &'a Identity) -> Self {
+    pub fn operator(identity: &'a Identity) -> Self {
         Self { identity, connection: None }
     }
 
@@ -68,7 +68,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// The error for an AMQP client: 403 without the permission, and 405 for the exclusive queue of another connection.
-    pub(crate) fn check(self, topology: &Topology, vhost: &str, place: Place<'_>) -> Result<(), AmqpError> {
+    pub fn check(self, topology: &Topology, vhost: &str, place: Place<'_>) -> Result<(), AmqpError> {
         let (access, user) = (VhostAccess::of(self.identity, vhost, topology), &*self.identity.name);
         let is_administrator = || self.identity.is_administrator(topology);
         let refused = |kind, name: &str| access_refused(Right::Read, kind, name, vhost, user);

@@ -65,7 +65,7 @@ impl Work {
     }
 }
 
-pub(crate) struct Driver {
+pub struct Driver {
     socket: Socket,
     translator: Box<dyn Translator>,
     wires: Wires,

@@ -34,7 +34,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Result of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PublishOutcome {
+pub enum PublishOutcome {
     /// All target queues have stored the message.
     Routed,
     /// The message matched no queue.
@@ -47,7 +47,7 @@ pub(crate) enum PublishOutcome {
 ///
 /// # Errors
 /// The error that a client would receive, or 541 (internal error) if the message is not confirmed in time.
-pub(crate) async fn publish(
+pub async fn publish(
     clients: &Arc<Clients>,
     peer: SocketAddr,
     vhost: &str,

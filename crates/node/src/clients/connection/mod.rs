@@ -40,10 +40,10 @@ mod counters;
 mod declare;
 mod deliver;
 mod direct_reply;
-mod driver;
+pub mod driver;
 mod events;
 mod failures;
-pub(crate) mod internal_publisher;
+pub mod internal_publisher;
 mod login;
 mod methods;
 mod mqtt;
@@ -57,7 +57,7 @@ mod retry;
 mod returns;
 mod session;
 mod settle;
-mod socket;
+pub mod socket;
 mod spare_buffer;
 #[cfg(test)]
 mod tests;
@@ -66,7 +66,7 @@ mod timers;
 mod translation;
 mod upkeep;
 
-pub(crate) use publisher::check_properties;
+pub use publisher::check_properties;
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ use crate::clients::client_endpoint::ClientEndpoint;
 use context::Context;
 use pause::Pause;
 use session::Session;
-pub(crate) use socket::{ByteStream, Socket};
+pub use socket::{ByteStream, Socket};
 use upkeep::Deferred;
 
 /// Size of a read. It grows while reads fill the buffer and shrinks while they return little.
@@ -101,7 +101,7 @@ const IDLE_AFTER_MS: u64 = 1000;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it ends. The pipe of a shovel is no socket, so it has no `slot`.
-pub(crate) async fn run(
+pub async fn run(
     clients: Arc<Clients>,
     socket: Socket,
     endpoint: ClientEndpoint,

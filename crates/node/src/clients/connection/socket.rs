@@ -22,17 +22,17 @@ const UNWRITTEN_BYTES_MAX: usize = 64 * 1024;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A byte stream that is not a plain socket.
-pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> ByteStream for T {}
 
-pub(crate) enum Socket {
+pub enum Socket {
     Plain(TcpStream),
     Buffered(Box<BufferedStream>),
     Translated(Box<Driver>),
 }
 
-pub(crate) struct BufferedStream {
+pub struct BufferedStream {
     stream: Pin<Box<dyn ByteStream>>,
     /// Bytes read ahead; those from `read_position` on are not consumed.
     read: Vec<u8>,
@@ -46,7 +46,7 @@ pub(crate) struct BufferedStream {
 }
 
 impl Socket {
-    pub(crate) fn buffered(stream: impl ByteStream + 'static) -> Self {
+    pub fn buffered(stream: impl ByteStream + 'static) -> Self {
         Self::Buffered(Box::new(BufferedStream {
             stream: Box::pin(stream),
             read: Vec::new(),

@@ -15,7 +15,7 @@ pub use frames::{FrameDecoder, FrameError};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 pub use origin::{has_public_host, is_from_foreign_page};
 use stream::MessageLength;
-pub(crate) use stream::WebSocketStream;
+pub use stream::WebSocketStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use warren_config::PortProtocol;
 use warren_protocol::negotiation::protocol_of;

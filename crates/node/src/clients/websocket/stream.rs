@@ -57,7 +57,7 @@ impl TextMessages {
 
 /// Sends and receives bytes in messages.
 #[derive(Debug)]
-pub(crate) struct WebSocketStream<T> {
+pub struct WebSocketStream<T> {
     stream: T,
     decoder: FrameDecoder,
     /// `None` for a binary protocol, whose messages may end anywhere.
@@ -71,7 +71,7 @@ pub(crate) struct WebSocketStream<T> {
 
 impl<T: AsyncRead + AsyncWrite + Unpin> WebSocketStream<T> {
     /// `message_length` is given for a text protocol.
-    pub(crate) fn new(stream: T, message_length: Option<MessageLength>) -> Self {
+    pub fn new(stream: T, message_length: Option<MessageLength>) -> Self {
         let text = message_length.map(|length_of| TextMessages {
             length_of,
             incomplete: Vec::new(),

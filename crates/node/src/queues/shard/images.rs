@@ -25,10 +25,7 @@ pub(super) fn send(core: &Core, ImageRequest { excluded, reply }: ImageRequest, 
 
 impl ColdLink {
     /// Keeps the chunks of these images readable. Returns `None` if all their messages are in memory.
-    pub(crate) fn keep_chunks(
-        &self,
-        queues: &[(Arc<QueueEntry>, QueueImage)],
-    ) -> Option<Arc<dyn KeptChunks>> {
+    pub fn keep_chunks(&self, queues: &[(Arc<QueueEntry>, QueueImage)]) -> Option<Arc<dyn KeptChunks>> {
         let cold = queues.iter().filter(|(_, image)| image.segments.iter().any(|it| it.chunk().is_some()));
         let scope =
             SnapshotScope { queues: cold.map(|(entry, _)| entry.id.0).collect(), ..SnapshotScope::default() };

@@ -16,13 +16,13 @@ use crate::base::requests::{QueueResponse, ReplyTo};
 const DELAYED_APPEND_BYTES_MAX: usize = 1024 * 1024;
 
 /// Destination of records.
-pub(crate) enum RecordSink {
+pub enum RecordSink {
     Log(LogHandle),
     /// The group's task takes the records after each round.
     Group(Vec<Append>),
 }
 
-pub(crate) struct ShardLog {
+pub struct ShardLog {
     /// The shard's number in the log.
     number: u16,
     sink: RecordSink,
@@ -71,7 +71,7 @@ impl ShardLog {
         matches!(self.sink, RecordSink::Group(_))
     }
 
-    pub(crate) fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         self.index
     }
 
@@ -84,7 +84,7 @@ impl ShardLog {
     }
 
     /// Adds a record and returns its index.
-    pub(crate) fn append(&mut self, kind: u8, head: Vec<u8>, body: Bytes) -> u64 {
+    pub fn append(&mut self, kind: u8, head: Vec<u8>, body: Bytes) -> u64 {
         self.index += 1;
         self.delayed_bytes += body.len();
         self.delayed.push(Append { shard: self.number, index: self.index, kind, head, body });
@@ -92,7 +92,7 @@ impl ShardLog {
     }
 
     /// Sends the records at the end of this round, because something waits for them.
-    pub(crate) fn hurry(&mut self) {
+    pub fn hurry(&mut self) {
         self.is_urgent = true;
     }
 
@@ -138,7 +138,7 @@ impl ShardLog {
     }
 
     /// Has all records so far written at once.
-    pub(crate) fn flush(&mut self) {
+    pub fn flush(&mut self) {
         self.is_urgent = false;
         self.pass_on(LogHandle::append);
     }
@@ -160,7 +160,7 @@ impl ShardLog {
     }
 
     /// For groups: takes the records to replicate.
-    pub(crate) fn take_appends(&mut self) -> Vec<Append> {
+    pub fn take_appends(&mut self) -> Vec<Append> {
         match &mut self.sink {
             RecordSink::Log(_) => Vec::new(),
             RecordSink::Group(records) => std::mem::take(records),
@@ -168,13 +168,13 @@ impl ShardLog {
     }
 
     /// For groups: returns the size of the records that [`Self::take_appends`] would take; `None` if there are none.
-    pub(crate) fn flushed_bytes(&self) -> Option<usize> {
+    pub fn flushed_bytes(&self) -> Option<usize> {
         let RecordSink::Group(records) = &self.sink else { return None };
         records.iter().map(|record| record.head.len() + record.body.len()).reduce(usize::saturating_add)
     }
 
     /// For groups: whether there are records to replicate.
-    pub(crate) fn has_appends(&self) -> bool {
+    pub fn has_appends(&self) -> bool {
         !self.delayed.is_empty() || matches!(&self.sink, RecordSink::Group(records) if !records.is_empty())
     }
 
@@ -224,7 +224,7 @@ impl ShardLog {
     }
 
     /// The records up to this index are durable.
-    pub(crate) fn synced(&mut self, index: u64) {
+    pub fn synced(&mut self, index: u64) {
         self.synced = self.synced.max(index);
         debug_assert!(self.delayed.iter().all(|append| append.index > index), "this record was not written");
         debug_assert!(self.unsynced.iter().map(|(_, bytes)| bytes).sum::<usize>() == self.unsynced_bytes);
@@ -238,7 +238,7 @@ impl ShardLog {
     }
 
     /// Confirms or rejects messages whose outcome is known.
-    pub(crate) fn send_results(&mut self) {
+    pub fn send_results(&mut self) {
         if !self.results.is_empty() {
             self.results.drain(..).for_each(|(reply_to, is_stored)| reply_to.complete(is_stored));
         }
@@ -246,7 +246,7 @@ impl ShardLog {
 }
 
 /// Removes the first entries as long as their index is at most `index`.
-pub(crate) fn take_up_to<T>(entries: &mut VecDeque<(u64, T)>, index: u64) -> impl Iterator<Item = T> {
+pub fn take_up_to<T>(entries: &mut VecDeque<(u64, T)>, index: u64) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || {
         entries.front().filter(|(at, _)| *at <= index)?;
         entries.pop_front().map(|(_, entry)| entry)

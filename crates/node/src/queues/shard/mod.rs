@@ -44,13 +44,13 @@ mod half_messages;
 mod images;
 mod inputs;
 mod invariants;
-mod log;
+pub mod log;
 mod memory;
 mod message_ids;
 mod options;
 mod pending_transfers;
 mod promises;
-pub(crate) mod record;
+pub mod record;
 mod refusals;
 mod reports;
 mod statistics;
@@ -77,7 +77,7 @@ use warren_broker::role::QueueRole;
 use warren_broker::topology::QueueEntry;
 
 use self::core::{Core, Slot};
-pub(crate) use self::transfer_routing::route;
+pub use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
 use crate::base::containment::{contain, planted_panic};
@@ -91,10 +91,10 @@ use dead_letters::Transfers;
 use effects::Applied;
 use inputs::Reconfiguration;
 use log::ShardLog;
-pub(crate) use log::{RecordSink, take_up_to};
+pub use log::{RecordSink, take_up_to};
 use memory::MemoryAccount;
 use message_ids::MessageIdAccount;
-pub(crate) use options::queue_options;
+pub use options::queue_options;
 
 /// Messages handled before other tasks get their turn.
 const ROUND_MESSAGES_MAX: usize = 32 * 1024;
@@ -102,7 +102,7 @@ const ROUND_MESSAGES_MAX: usize = 32 * 1024;
 const UNDELIVERED_RANGES_MAX: usize = 50_000;
 
 /// A shard.
-pub(crate) struct Shard {
+pub struct Shard {
     core: Core,
     timer: Timer,
     commits: commits::Commits,
@@ -121,21 +121,21 @@ struct Requesters {
 }
 
 /// Initial state of a shard.
-pub(crate) struct ShardStart {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) mailbox: Arc<Mailbox<ShardInput>>,
-    pub(crate) log_shard: u16,
-    pub(crate) record_sink: RecordSink,
-    pub(crate) cold: ColdLink,
+pub struct ShardStart {
+    pub shared: Arc<Shared>,
+    pub mailbox: Arc<Mailbox<ShardInput>>,
+    pub log_shard: u16,
+    pub record_sink: RecordSink,
+    pub cold: ColdLink,
     /// The last index in the log.
-    pub(crate) index: u64,
+    pub index: u64,
     /// Number of chunks being spilled.
-    pub(crate) spilling: usize,
-    pub(crate) queues: Vec<(Arc<QueueEntry>, Queue)>,
+    pub spilling: usize,
+    pub queues: Vec<(Arc<QueueEntry>, Queue)>,
 }
 
 impl Shard {
-    pub(crate) fn new(start: ShardStart) -> Self {
+    pub fn new(start: ShardStart) -> Self {
         let account = start.shared.resources.message_budget.open_account(&start.mailbox);
         let message_ids = MessageIdAccount::new(Arc::clone(&start.shared.resources.message_id_bytes));
         let core = Core {
@@ -201,7 +201,7 @@ impl Shard {
     }
 
     /// Runs until the node stops.
-    pub(crate) async fn run(mut self) {
+    pub async fn run(mut self) {
         self.core.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
         self.core.log.flush();
         let mut inputs = Vec::new();
@@ -265,12 +265,7 @@ impl Shard {
 
     /// First part of a round: handles inputs with about `messages_max` messages at most, and due timers.
     #[inline(always)]
-    pub(crate) fn process_inputs(
-        &mut self,
-        inputs: &mut Drain<'_, ShardInput>,
-        messages_max: usize,
-        now_ms: u64,
-    ) {
+    pub fn process_inputs(&mut self, inputs: &mut Drain<'_, ShardInput>, messages_max: usize, now_ms: u64) {
         self.contained(|shard| {
             shard.handle_all(inputs, messages_max, now_ms);
             if !shard.reconfigurations.is_empty() {
@@ -290,7 +285,7 @@ impl Shard {
     }
 
     /// Handles an input outside a round.
-    pub(crate) fn handle(&mut self, input: ShardInput, now_ms: u64) {
+    pub fn handle(&mut self, input: ShardInput, now_ms: u64) {
         let mut input = Some(input);
         self.contained(|shard| {
             if let Some(input) = input.take() {
@@ -320,13 +315,13 @@ impl Shard {
     }
 
     /// For groups: whether the state of the shard must be discarded, because a panic has interrupted its work.
-    pub(crate) fn has_panicked(&self) -> bool {
+    pub fn has_panicked(&self) -> bool {
         self.core.has_panicked
     }
 
     /// Returns the time of the next round if no input arrives, in Unix milliseconds. It may be in the past.
     #[inline(always)]
-    pub(crate) fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
+    pub fn next_round_ms(&self, now_ms: u64) -> Option<u64> {
         let has_more_work = !self.reconfigurations.is_empty()
             || !self.transfers.pending.is_empty()
             || self.core.memory.is_checkpointing();
@@ -468,7 +463,7 @@ impl Shard {
 
     /// Second part of a round: writes the log, and sends replies and confirms.
     #[inline(always)]
-    pub(crate) fn finish_round(&mut self, now_ms: u64) {
+    pub fn finish_round(&mut self, now_ms: u64) {
         self.contained(|shard| shard.write_and_reply(now_ms));
     }
 
@@ -520,45 +515,45 @@ impl Shard {
     }
 
     /// For groups: sets whether further dead letters and due messages are left to the next leader.
-    pub(crate) fn hold_dead_letters(&mut self, is_held: bool) {
+    pub fn hold_dead_letters(&mut self, is_held: bool) {
         self.transfers.is_held = is_held;
     }
 
     /// For groups: sets the term of this leader and the end of its lease.
-    pub(crate) fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
+    pub fn set_lease(&mut self, leadership: Leadership, until_ms: u64) {
         self.transfers.lease = Some((leadership, until_ms));
     }
 
     /// Becomes ready when a blocker has ended. The caller must then run a round.
     #[inline]
-    pub(crate) fn poll_blockers(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_blockers(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.transfers.blockers.poll(&self.core, cx)
     }
 
-    pub(crate) fn log(&mut self) -> &mut ShardLog {
+    pub fn log(&mut self) -> &mut ShardLog {
         &mut self.core.log
     }
 
     /// Whether publishers should pause to let consumers, the disk or the log catch up.
-    pub(crate) fn is_paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         !self.core.mailbox.has_capacity()
     }
 
-    pub(crate) fn has_queue(&self, id: QueueId) -> bool {
+    pub fn has_queue(&self, id: QueueId) -> bool {
         self.core.slots.contains_key(&id)
     }
 
-    pub(crate) fn queue_ids(&self) -> Vec<QueueId> {
+    pub fn queue_ids(&self) -> Vec<QueueId> {
         self.core.slots.keys().copied().collect()
     }
 
     /// Returns the queues that are neither stopped nor broken.
-    pub(crate) fn intact_queues(&self) -> impl Iterator<Item = (QueueId, &Queue)> {
+    pub fn intact_queues(&self) -> impl Iterator<Item = (QueueId, &Queue)> {
         let slots = self.core.slots.iter().filter(|(_, slot)| !slot.is_stopped && !slot.queue.is_broken());
         slots.map(|(id, slot)| (*id, &*slot.queue))
     }
 
-    pub(crate) fn queue_count(&self) -> usize {
+    pub fn queue_count(&self) -> usize {
         self.core.slots.len()
     }
 
@@ -567,7 +562,7 @@ impl Shard {
     /// `CLEAN_STOP` comes last and makes the records before it valid, and `STARTED` of the next run ends that.
     /// Otherwise a crash in the next run would find the old records, and deliver messages a second time without the
     /// flag `redelivered`.
-    pub(crate) fn log_clean_stop(&mut self) {
+    pub fn log_clean_stop(&mut self) {
         let mut ranges_left = UNDELIVERED_RANGES_MAX;
         for (id, slot) in self
             .core
@@ -594,17 +589,17 @@ impl Shard {
     }
 
     /// For groups, which must keep running their rounds.
-    pub(crate) fn holds_requests(&self) -> bool {
+    pub fn holds_requests(&self) -> bool {
         self.core.shared.hold.holds(Held::Requests)
     }
 
     /// Sends the image of the queues. A group passes the term of its leader.
-    pub(crate) fn send_image(&self, request: ImageRequest, term: Option<u64>) {
+    pub fn send_image(&self, request: ImageRequest, term: Option<u64>) {
         images::send(&self.core, request, term);
     }
 
     /// Adds the counters of all queues to the node's totals, before the shard is dropped.
-    pub(crate) fn retain_all_counts(&self) {
+    pub fn retain_all_counts(&self) {
         self.core
             .slots
             .values()
@@ -613,8 +608,8 @@ impl Shard {
     }
 
     /// Returns a digest of each queue's contents. `read` returns chunks that are only in the cold store.
-    #[cfg(test)]
-    pub(crate) fn digests(
+    #[cfg(any(test, feature = "testing"))]
+    pub fn digests(
         &self,
         read: &dyn Fn(QueueId, u64) -> Option<bytes::Bytes>,
     ) -> std::collections::BTreeMap<QueueId, Option<warren_broker::queue::Digest>> {

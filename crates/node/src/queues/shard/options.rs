@@ -7,7 +7,7 @@ use warren_broker::ids::Home;
 use warren_broker::queue::{Options, Priorities};
 use warren_broker::topology::QueueEntry;
 
-pub(crate) fn queue_options(entry: &QueueEntry) -> Options {
+pub fn queue_options(entry: &QueueEntry) -> Options {
     let mut settings = entry.settings.clone();
     if let Some(stream) = settings.features.as_mut().and_then(|features| features.stream.as_mut()) {
         stream.restored_below = entry.restored_below;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use warren_broker::codec;
 use warren_broker::ids::QueueId;
 use warren_broker::queue::Delivered;
-pub(crate) use warren_broker::queue::record::{CHANGES, ENQUEUE, SETTLE};
+pub use warren_broker::queue::record::{CHANGES, ENQUEUE, SETTLE};
 use warren_storage::Append;
 
 use crate::base::shared::METADATA_SHARD;
@@ -22,18 +22,18 @@ const VERSION: u8 = 1;
 const U64_PAIR_BYTES: usize = 16;
 
 /// The messages of a queue that may have been delivered.
-pub(crate) const DELIVERED: u8 = 3;
-pub(crate) const CLEAN_STOP: u8 = 4;
+pub const DELIVERED: u8 = 3;
+pub const CLEAN_STOP: u8 = 4;
 /// The shard has started. A preceding clean stop no longer counts.
-pub(crate) const STARTED: u8 = 6;
+pub const STARTED: u8 = 6;
 /// Rows of the topology, in records of the metadata shard.
-pub(crate) const METADATA_ROWS: u8 = 5;
+pub const METADATA_ROWS: u8 = 5;
 
 /// State of remote sessions that a group must remember (`cluster::remote_sessions::table`).
-pub(crate) const SESSION: u8 = 24;
+pub const SESSION: u8 = 24;
 
 /// A part of [`METADATA_ROWS`] that are too large for one record.
-pub(crate) const METADATA_ROWS_PART: u8 = 25;
+pub const METADATA_ROWS_PART: u8 = 25;
 
 /// Encodes the head of a [`DELIVERED`] record.
 pub(crate) fn delivered(queue: QueueId, delivered: &Delivered) -> Vec<u8> {
@@ -45,7 +45,7 @@ pub(crate) fn read_delivered(payload: &[u8]) -> Option<(QueueId, Delivered)> {
 }
 
 /// Reads two `u64`s; returns them and the remaining bytes.
-pub(crate) fn read_u64_pair(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
+pub fn read_u64_pair(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
     let (first, rest) = payload.split_first_chunk::<8>()?;
     let (second, rest) = rest.split_first_chunk::<8>()?;
     Some((u64::from_le_bytes(*first), u64::from_le_bytes(*second), rest))
@@ -53,7 +53,7 @@ pub(crate) fn read_u64_pair(payload: &[u8]) -> Option<(u64, u64, &[u8])> {
 
 /// Returns the records for encoded changes of rows, with indexes from `first` on. There are several only if the changes
 /// exceed `payload_bytes_max`.
-pub(crate) fn metadata_rows(first: u64, rows: Vec<u8>, payload_bytes_max: usize) -> Vec<Append> {
+pub fn metadata_rows(first: u64, rows: Vec<u8>, payload_bytes_max: usize) -> Vec<Append> {
     let shard = METADATA_SHARD;
     if rows.len() <= payload_bytes_max {
         return vec![Append { shard, index: first, kind: METADATA_ROWS, head: rows, body: Bytes::new() }];

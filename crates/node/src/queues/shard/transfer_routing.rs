@@ -294,7 +294,7 @@ fn failure_of(routed: &Result<RouteInfo, RouteError>, targets: &[TargetQueue]) -
 const KEY_LISTS: [&[u8]; 2] = [b"CC", b"BCC"];
 
 /// Finds the queues for a message by its routing key and its `CC` and `BCC` headers.
-pub(crate) fn route(
+pub fn route(
     config: &Config,
     current_topology: &CurrentTopology,
     vhost: &str,

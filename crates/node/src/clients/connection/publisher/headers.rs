@@ -44,7 +44,7 @@ pub(super) fn routing_headers(headers: &[u8]) -> Result<RoutingHeaders<'_>, Amqp
 }
 
 /// Checks the values in the properties of a message that reaches a queue without a publish.
-pub(crate) fn check_properties(properties: &Properties<'_>) -> Result<(), AmqpError> {
+pub fn check_properties(properties: &Properties<'_>) -> Result<(), AmqpError> {
     properties.headers.map(routing_headers).transpose()?;
     due_at_ms(properties, 0).map(drop)
 }

@@ -45,7 +45,7 @@ use warren_storage::shared_buffers::{SHARED_BYTES_MIN, share};
 
 use self::backpressure::{FullReceiver, FullReceivers};
 use self::cache::PublishCache;
-pub(crate) use self::headers::check_properties;
+pub use self::headers::check_properties;
 use self::headers::{RoutingHeaders, due_at_ms, rewrite_header, routing_headers};
 use self::large::PreparedPublish;
 use self::named::MandatoryRequests;

@@ -1,0 +1,294 @@
+//! Changes of the cluster's members: join, leave and forget. Runs on the leader of the metadata group.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::ids::{NODES_MAX, NodeId};
+use warren_broker::versions;
+use warren_node::base::cluster::members::MemberNode;
+use warren_node::base::node_requests::Rejection;
+use warren_platform::sync::lock;
+
+use super::cluster_status::ClusterStatus;
+use super::local_node::LocalNode;
+use super::{Environment, describe_node};
+use crate::manager::admin_requests::{AdminRequest, AdminResponse, JoinedCluster, JoiningNode};
+use crate::metadata_command::{MetadataCommand, MetadataReply};
+
+/// Maximum number of remembered join tokens.
+const JOINED_TOKENS_MAX: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct MemberChanges<E> {
+    local: Arc<LocalNode<E>>,
+    /// Recently joined nodes by join token, so that a repeated request does not add a second node.
+    joined_tokens: Mutex<BTreeMap<u64, NodeId>>,
+    /// Number of unmigrated queues of a leaving node in the last log message.
+    logged_unmigrated: AtomicU64,
+}
+
+impl<E: Environment> MemberChanges<E> {
+    pub(super) fn new(local: Arc<LocalNode<E>>) -> Self {
+        Self { local, joined_tokens: Mutex::default(), logged_unmigrated: AtomicU64::new(0) }
+    }
+
+    /// Adds a node. It replaces a member with the same name if that member is down and no data is lost.
+    /// `status` is only collected in that case.
+    pub(super) async fn join(
+        &self,
+        joining_node: JoiningNode,
+        status: impl Future<Output = ClusterStatus>,
+    ) -> Result<AdminResponse, Rejection> {
+        let version = self.local.environment.versions().in_use;
+        if !versions::supports(joining_node.newest_version, version) {
+            return Err(Rejection::permanent(format!(
+                "the cluster uses version {version}, which the node's release does not support; install Warren {}",
+                env!("CARGO_PKG_VERSION")
+            )));
+        }
+        let members = self.local.environment.members();
+        let joined = lock(&self.joined_tokens).get(&joining_node.token).copied();
+        if let Some(node) = joined.filter(|node| members.contains_key(node)) {
+            return Ok(self.join_answer(node));
+        }
+        let same_name = members.iter().find(|(_, known)| known.name == joining_node.name);
+        if let Some((node, known)) = same_name
+            && self.local.is_up(*node)
+        {
+            if known.peer_address == joining_node.peer_address {
+                // Probably the same node after a restart, before the end of its old process was noticed.
+                return Err(Rejection::temporary(format!(
+                    "node {node} with this name and address still appears to be up"
+                )));
+            }
+            return Err(Rejection::permanent(format!(
+                "the name {:?} is in use by node {node} at {}; choose another cluster.name",
+                joining_node.name, known.peer_address
+            )));
+        }
+        if let Some((node, known)) = same_name {
+            let queues = self.local.environment.unreplicated_queues(*node);
+            if queues > 0 {
+                return Err(Rejection::permanent(format!(
+                    "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
+                     directory is not mounted, mount it and start the node again. If its data is lost for \
+                     good, delete these queues with: {}",
+                    describe_node(*node, known),
+                    AdvisedCommand::ForgetNode { node: &known.name }.line().unwrap_or_default()
+                )));
+            }
+        }
+        let replaced = same_name.map(|(node, _)| *node);
+        let same_address = members.iter().find(|(node, known)| {
+            known.peer_address == joining_node.peer_address && Some(**node) != replaced
+        });
+        if let Some((node, known)) = same_address {
+            return Err(Rejection::permanent(format!(
+                "the address {} is in use by {}; change cluster.bind or cluster.advertise, or forget that \
+                 node",
+                joining_node.peer_address,
+                describe_node(*node, known)
+            )));
+        }
+        if self.local.environment.next_node() >= NODES_MAX {
+            return Err(Rejection::permanent(format!(
+                "the cluster cannot add more nodes: all {} node IDs are used up, one by each node that \
+                 joined or lost its disk. Create a new cluster and copy the definitions (warren export, \
+                 warren import)",
+                NODES_MAX - 1
+            )));
+        }
+        if let Some((node, known)) = same_name {
+            check_majorities_without(*node, known, &status.await)?;
+        }
+        let command = MetadataCommand::AddMember {
+            name: joining_node.name.clone(),
+            peer_address: joining_node.peer_address.clone(),
+            client_address: joining_node.client_address.clone(),
+            placement: joining_node.placement.clone(),
+            replaces: replaced,
+        };
+        let node = self.propose(command).await?.node;
+        let node = node.ok_or_else(|| Rejection::temporary("the cluster assigned no node ID"))?;
+        self.remember_token(joining_node.token, node);
+        tracing::info!(
+            node,
+            name = joining_node.name,
+            address = joining_node.peer_address,
+            "node joined the cluster"
+        );
+        if let Some(replaced) = replaced {
+            tracing::info!(node, replaced, "the node replaces a member with the same name that is down");
+        }
+        Ok(self.join_answer(node))
+    }
+
+    async fn propose(&self, command: MetadataCommand) -> Result<MetadataReply, Rejection> {
+        self.local.environment.propose(command).await.map_err(Rejection::temporary)
+    }
+
+    fn remember_token(&self, token: u64, node: NodeId) {
+        let mut tokens = lock(&self.joined_tokens);
+        if tokens.len() >= JOINED_TOKENS_MAX {
+            tokens.clear();
+        }
+        tokens.insert(token, node);
+    }
+
+    fn join_answer(&self, node: NodeId) -> AdminResponse {
+        AdminResponse::Joined(JoinedCluster {
+            cluster: self.local.own.cluster.clone(),
+            node,
+            groups: self.local.own.groups,
+            members: self.local.known_members(),
+        })
+    }
+
+    /// Starts to remove a node. The planner first moves its replicas to other nodes.
+    pub(super) async fn start_leave(
+        &self,
+        name_or_id: &str,
+        force: bool,
+    ) -> Result<AdminResponse, Rejection> {
+        let (node, known) = self.local.find_node(name_or_id)?;
+        let name = describe_node(node, &known);
+        let members = self.local.environment.members();
+        if members.iter().all(|(other, known)| *other == node || known.is_leaving) {
+            return Err(Rejection::permanent(format!(
+                "{name} is the last node of the cluster: no other node can take over its queues"
+            )));
+        }
+        if !self.local.is_up(node) {
+            return Err(Rejection::permanent(format!(
+                "{name} is down and cannot hand over its data; if it is lost permanently, use: warren \
+                 cluster forget {}",
+                known.name
+            )));
+        }
+        let check_queues = || match self.local.environment.unreplicated_queues(node) {
+            queues if queues > 0 && !force => Err(Rejection::permanent(format!(
+                "{name} has {queues} queues without replicas on other nodes; they would be lost. Delete \
+                 them, replicate them by a policy with ha-mode, or use --force"
+            ))),
+            _ => Ok(()),
+        };
+        check_queues()?;
+        self.propose(MetadataCommand::SetLeaving { node, is_leaving: true }).await?;
+        // From now on, the node receives no new queues. Check again for queues declared in the meantime.
+        if let Err(rejection) = check_queues() {
+            self.propose(MetadataCommand::SetLeaving { node, is_leaving: known.is_leaving }).await?;
+            return Err(rejection);
+        }
+        tracing::info!(node, "node is leaving the cluster: moving its replicas to other nodes");
+        Ok(AdminResponse::Done(format!(
+            "{name} will leave the cluster when its data has been moved to other nodes"
+        )))
+    }
+
+    /// Removes a node that is permanently down. The planner replaces its replicas.
+    pub(super) async fn forget(
+        &self,
+        name_or_id: &str,
+        force: bool,
+        status: impl Future<Output = ClusterStatus>,
+    ) -> Result<AdminResponse, Rejection> {
+        let (node, known) = self.local.find_node(name_or_id)?;
+        let name = describe_node(node, &known);
+        if self.local.is_up(node) {
+            return Err(Rejection::permanent(format!(
+                "{name} is up; to remove it, use: {}",
+                AdvisedCommand::RemoveNode { node: &known.name }.line().unwrap_or_default()
+            )));
+        }
+        if !force {
+            check_majorities_without(node, &known, &status.await)?;
+        }
+        let queues = self.local.environment.unreplicated_queues(node);
+        self.propose(MetadataCommand::RemoveMember { node }).await?;
+        tracing::info!(
+            node,
+            name = known.name,
+            deleted_queues = queues,
+            "node removed from the cluster: recreating its replicas on other nodes"
+        );
+        let deleted = match queues {
+            0 => String::new(),
+            queues => format!("; {queues} durable queues without other replicas were deleted"),
+        };
+        Ok(AdminResponse::Done(format!(
+            "{name} was removed; its replicas are being recreated on other nodes{deleted}"
+        )))
+    }
+
+    /// Updates the addresses of a node.
+    pub(super) async fn update_address(
+        &self,
+        node: NodeId,
+        name: &str,
+        peer_address: String,
+        client_address: String,
+    ) -> Result<AdminResponse, Rejection> {
+        let members = self.local.environment.members();
+        if members.get(&node).is_none_or(|known| known.name != name) {
+            return Err(Rejection::permanent(format!("node {node} ({name}) is not a member of the cluster")));
+        }
+        self.propose(MetadataCommand::SetAddresses { node, peer_address, client_address }).await?;
+        Ok(AdminResponse::Done(String::new()))
+    }
+
+    /// Removes a leaving node that has no data left, and notifies it. The planner calls this repeatedly until
+    /// it succeeds. `queues` is the number of its queues that are not migrated yet.
+    pub(super) async fn finish_leave(&self, node: NodeId, queues: u64) {
+        let was_logged = self.logged_unmigrated.swap(queues, Ordering::Relaxed) == queues;
+        if queues > 0 {
+            if !was_logged {
+                tracing::info!(
+                    node,
+                    queues,
+                    "leaving node still has messages that are being moved to replicated queues"
+                );
+            }
+            return;
+        }
+        match self.local.environment.propose(MetadataCommand::RemoveMember { node }).await {
+            Ok(_) => {
+                tracing::info!(node, "node left the cluster");
+                if let Err(problem) = self.local.environment.ask(node, &AdminRequest::Removed).await {
+                    tracing::debug!(node, error = %problem, "the removed node will find out by asking, or has stopped already");
+                }
+            }
+            Err(problem) => {
+                tracing::warn!(node, error = %problem, "cannot remove a leaving node yet; trying again");
+            }
+        }
+    }
+}
+
+/// Checks that every group keeps a majority if a node is removed. A removed node cannot return, and a group
+/// without a majority cannot replace it. Only a leader reports the voters, so a group without one fails too.
+fn check_majorities_without(
+    node: NodeId,
+    known: &MemberNode,
+    status: &ClusterStatus,
+) -> Result<(), Rejection> {
+    let remains = |voter: NodeId| {
+        voter != node && status.nodes.iter().any(|member| member.node == voter && member.is_up)
+    };
+    for group in &status.groups {
+        let voters = group.members.iter().filter(|member| member.is_voter);
+        if voters.clone().filter(|voter| remains(voter.node)).count() <= voters.count() / 2 {
+            // Temporary, because the group may only be electing a leader.
+            return Err(Rejection::temporary(format!(
+                "{} cannot be removed or replaced now: group {} has no leader or needs it for a majority. \
+                 Start the nodes that are down with their data, and try again. If they are lost for good, \
+                 give up the queues of this group with `warren cluster forget --force`, or stop all nodes but \
+                 one and use: warren cluster continue-alone",
+                describe_node(node, known),
+                group.group
+            )));
+        }
+    }
+    Ok(())
+}

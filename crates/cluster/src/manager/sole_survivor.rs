@@ -1,0 +1,77 @@
+//! Lets this node continue alone after most nodes were lost for good.
+
+use std::collections::BTreeSet;
+
+use warren_broker::ids::METADATA_GROUP;
+
+use super::local_node::LocalNode;
+use super::{Environment, describe_node};
+use crate::manager::admin_requests::AdminResponse;
+use crate::metadata_command::MetadataCommand;
+
+impl<E: Environment> LocalNode<E> {
+    /// Makes this node the only member of all groups and removes the other nodes. Can be repeated after a
+    /// failure.
+    pub(super) async fn continue_alone(&self) -> AdminResponse {
+        let mut others = self.environment.members();
+        let own = others.remove(&self.own.node);
+        let mut up = Vec::new();
+        for (node, known) in &others {
+            let is_up =
+                self.environment.is_linked(*node) || self.member_at(&known.peer_address).await.is_some();
+            up.extend(is_up.then(|| describe_node(*node, known)));
+        }
+        if own.is_none() || 2 * (up.len() + 1) > others.len() + 1 {
+            return AdminResponse::reject(
+                "a majority of the nodes is up; to remove lost nodes, use: warren cluster forget",
+            );
+        }
+        if !up.is_empty() {
+            return AdminResponse::reject(format!(
+                "only one node can continue alone, but others are up, too: {}. Choose the one with the latest \
+                 data and stop the others",
+                up.join(", ")
+            ));
+        }
+        if self.environment.groups().await.iter().any(|group| group.has_diverged) {
+            self.environment.rescue_node();
+            return AdminResponse::reject(
+                "this node has diverged from the other nodes, so it cannot continue their cluster. It saves its messages \
+                 in the folder `rescued` of its data directory. Start the other nodes, or a new cluster, and add each \
+                 backup file with `warren restore --append`",
+            );
+        }
+        if self.environment.continue_alone(METADATA_GROUP).await != Some(true) {
+            return AdminResponse::reject("this node has not received the metadata of the cluster");
+        }
+        let mut empty_groups = BTreeSet::new();
+        for group in 1..=self.own.groups {
+            match self.environment.continue_alone(group).await {
+                Some(has_data) => empty_groups.extend((!has_data).then_some(group)),
+                None => {
+                    return AdminResponse::retry_later(format!("group {group} does not respond; try again"));
+                }
+            }
+        }
+        let queues = self.environment.replicated_queues();
+        let emptied = queues.iter().filter(|queue| empty_groups.contains(&queue.group)).count();
+        let mut deleted = 0;
+        for node in others.keys() {
+            deleted += self.environment.unreplicated_queues(*node);
+            if let Err(problem) =
+                self.environment.propose(MetadataCommand::RemoveMember { node: *node }).await
+            {
+                return AdminResponse::retry_later(format!("node {node} is not removed yet: {problem}"));
+            }
+        }
+        let names: Vec<_> = others.iter().map(|(node, known)| describe_node(*node, known)).collect();
+        let names = names.join(", ");
+        tracing::warn!(removed = names, emptied, deleted, "continuing alone with the data of this node");
+        AdminResponse::Done(format!(
+            "{} continues alone. Messages and changes that it had not received are lost. {emptied} replicated \
+             queues had no replica here and are empty; {deleted} durable queues of other nodes were deleted. \
+             Never start {names} with their old data",
+            self.own.name
+        ))
+    }
+}

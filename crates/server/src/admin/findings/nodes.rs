@@ -1,0 +1,215 @@
+//! Findings about nodes, their replicas and their certificates.
+
+use warren_broker::advised_command::AdvisedCommand;
+use warren_broker::ids::Home;
+use warren_broker::readable::{bytes, count, duration};
+use warren_broker::topology::Topology;
+use warren_cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
+use warren_node::base::statistics::NodeStats;
+
+use super::report::{Advice, Object, Report};
+use super::survey::Survey;
+use super::{FindingKind, ObjectType};
+
+fn node(name: &str) -> Object<'_> {
+    (ObjectType::Node, None, name)
+}
+
+fn advice(summary: &str, evidence: String, remedy: &str, command: AdvisedCommand<'_>) -> Advice {
+    Advice {
+        summary: summary.to_owned(),
+        evidence,
+        remedy: remedy.to_owned(),
+        command: command.line(),
+        since_ms: None,
+    }
+}
+
+pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+    let own = &survey.node;
+    alarms(own, report);
+    if survey.rescued_files > 0 {
+        report.add(FindingKind::DamagedStorage, node(&own.name), "rescued", || {
+            let evidence = "This node has saved its messages in the folder `rescued` of its data directory.".to_owned();
+            let remedy = "Follow \"Older copies of a disk\" in the guide to clusters: restore the files with `warren restore \
+                          --append`, and empty the folder. Do not use `continue-alone` on this node.";
+            let summary = "The other nodes have lost confirmed data, probably because a volume was reset.";
+            advice(summary, evidence, remedy, AdvisedCommand::ClusterStatus)
+        });
+    }
+    let damaged_places = own.storage.damaged_places.saturating_sub(survey.rescued_files);
+    if damaged_places > 0 {
+        report.add(FindingKind::DamagedStorage, node(&own.name), "", || {
+            let evidence = format!("The node knows of {}.", count(damaged_places, "damaged place"));
+            let remedy = "The log of the node names each place and its remedy. Check the disk. A replica is repaired \
+                          from the others; for other data, stop the node and run `warren check`.";
+            advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
+        });
+    }
+    for stopped in &own.stopped {
+        report.add(FindingKind::StoppedPart, node(&own.name), &stopped.part, || {
+            let remedy =
+                "Its messages are kept. Read the log of the node, remove the cause, and restart the node.";
+            advice(
+                &format!("The {} has stopped.", stopped.part),
+                format!("The reason: {}.", stopped.reason),
+                remedy,
+                AdvisedCommand::Status,
+            )
+        });
+    }
+    for certificate in &survey.certificates {
+        report.add(FindingKind::ExpiringCertificate, node(&own.name), &certificate.subject, || {
+            let left = duration(certificate.seconds_left.unsigned_abs() * 1000);
+            let when = if certificate.seconds_left < 0 {
+                format!("expired {left} ago")
+            } else {
+                format!("expires in {left}")
+            };
+            let evidence = format!(
+                "'{}' in {} is valid until {}.",
+                certificate.subject, certificate.file, certificate.expires_on
+            );
+            let remedy = "Replace the file. The node loads it within seconds, without a restart.";
+            advice(&format!("A certificate {when}."), evidence, remedy, AdvisedCommand::CheckCertificates)
+        });
+    }
+    if let Some(cluster) = &survey.cluster {
+        second_cluster(cluster, report);
+        let is_unserved = cluster.nodes.iter().all(|it| it.is_draining || !it.is_up);
+        for drained in cluster.nodes.iter().filter(|it| it.is_draining && it.is_up) {
+            report.add_or_note(is_unserved, FindingKind::DrainedNode, node(&drained.name), "", || {
+                let evidence =
+                    if is_unserved { "No other node accepts them." } else { "Other nodes accept them." };
+                let remedy = "After the maintenance, run `warren cluster drain --end` for this node.";
+                advice(
+                    "The node is drained, and accepts no clients.",
+                    evidence.to_owned(),
+                    remedy,
+                    AdvisedCommand::ClusterStatus,
+                )
+            });
+        }
+        let troubled =
+            cluster.nodes.iter().filter(|member| replica(cluster, member, topology, report)).count();
+        // Without a node to blame, the finding belongs to the same one in the lists of all nodes.
+        if let Some(first) = cluster.nodes.first().filter(|_| troubled == 0 && !cluster.is_complete()) {
+            report.add(FindingKind::MissingReplicas, node(&first.name), "", || {
+                let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64;
+                let evidence = format!(
+                    "All nodes answer, but some groups have too few replicas, or too many in one zone. Without a leader: {}.",
+                    count(leaderless, "group")
+                );
+                let remedy = "Wait while replicas are being moved. If nothing changes, add a node.";
+                advice("Queues have fewer replicas than they should.", evidence, remedy, AdvisedCommand::ClusterStatus)
+            });
+        }
+    }
+}
+
+fn second_cluster(cluster: &ClusterStatus, report: &mut Report) {
+    for member in &cluster.nodes {
+        let Some(peer) = &member.foreign_peer else { continue };
+        report.add(FindingKind::SecondCluster, node(&member.name), "", || {
+            let evidence = format!(
+                "{} and {peer} are configured as peers, but belong to different clusters. Their clients see different queues.",
+                member.name
+            );
+            let remedy = "Choose the cluster to keep. Move the messages out of the other cluster, then start its nodes with \
+                          empty data directories. If two clusters are intended, correct cluster.seeds and give each its own secret.";
+            advice("There are two clusters.", evidence, remedy, AdvisedCommand::ClusterStatus)
+        });
+    }
+}
+
+fn alarms(own: &NodeStats, report: &mut Report) {
+    let resources = &own.resources;
+    let mut add = |topic, evidence, remedy, command| {
+        let advice =
+            || advice(&format!("Publishers are blocked by the {topic} alarm."), evidence, remedy, command);
+        report.add(FindingKind::ResourceAlarm, node(&own.name), topic, advice);
+    };
+    if resources.memory_alarm {
+        let evidence = format!(
+            "The node uses {} of {}.",
+            bytes(resources.memory_bytes),
+            bytes(resources.memory_limit_bytes)
+        );
+        add(
+            "memory",
+            evidence,
+            "Consume messages, or raise memory.limit_bytes.",
+            AdvisedCommand::ListQueuesByMemory,
+        );
+    }
+    if resources.disk_alarm {
+        let (free, limit) = (bytes(resources.disk_free_bytes), bytes(resources.disk_free_limit_bytes));
+        add(
+            "disk",
+            format!("{free} are free, and the limit is {limit}."),
+            "Free disk space, or consume messages.",
+            AdvisedCommand::ListQueuesByBytes,
+        );
+    }
+    if resources.majority_alarm {
+        let evidence = "The node does not reach a majority of the replicas of some queues.".to_owned();
+        add(
+            "majority",
+            evidence,
+            "Start the other nodes, or repair the network.",
+            AdvisedCommand::ClusterStatus,
+        );
+    }
+}
+
+/// Reports a member that is down or slow, and returns whether it is.
+fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, report: &mut Report) -> bool {
+    let replicas = cluster.groups.iter().flat_map(|group| &group.members).filter(|it| it.node == member.node);
+    let behind: Vec<_> = replicas.clone().filter(|replica| !replica.is_in_sync).collect();
+    if !member.is_up {
+        report.add(FindingKind::NodeDown, node(&member.name), "", || {
+            let own_queues =
+                topology.named_queues().filter(|queue| queue.home == Home::Node(member.node)).count();
+            let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64;
+            let effect = match leaderless {
+                0 => format!("Its replica is missing in {}.", count(replicas.count() as u64, "group")),
+                groups => format!(
+                    "Without a leader, so that their replicated queues are unavailable: {}.",
+                    count(groups, "group")
+                ),
+            };
+            let evidence = format!(
+                "{effect} Unavailable, because only this node has them: {}.",
+                count(own_queues as u64, "queue")
+            );
+            let has_majority = 2 * cluster.nodes.iter().filter(|it| it.is_up).count() > cluster.nodes.len();
+            // `forget` needs a majority of the nodes, and of each group.
+            let remedy = if has_majority && leaderless == 0 {
+                "Start the node, or repair the network. If it is lost for good, use `warren cluster forget`."
+            } else {
+                "Start the missing nodes, or repair the network. Only if their disks are lost for good, use \
+                 `warren cluster continue-alone` on the node with the latest data; that can lose confirmed messages."
+            };
+            advice("The node does not answer.", evidence, remedy, AdvisedCommand::ClusterStatus)
+        });
+    } else if member.has_slow_disk || !behind.is_empty() {
+        report.add(FindingKind::SlowReplica, node(&member.name), "", || {
+            let evidence = format!(
+                "It is behind in {}, by {}. Its disk needs {} for a write.",
+                count(behind.len() as u64, "group"),
+                bytes(behind.iter().map(|replica| replica.lag_bytes).sum()),
+                duration(member.disk_delay_ms)
+            );
+            let remedy = "Check its disk and its network. Stop no other node until it has caught up.";
+            advice(
+                "The replicas on this node do not keep up.",
+                evidence,
+                remedy,
+                AdvisedCommand::ClusterStatus,
+            )
+        });
+    } else {
+        return false;
+    }
+    true
+}

@@ -1,0 +1,150 @@
+//! Findings about settings without effect, and about expensive habits of clients.
+
+use amq_protocol::types::FieldTable;
+use warren_broker::advised_command::{AdvisedCommand, CommandLine};
+use warren_broker::readable::{count, duration};
+use warren_broker::topology::{
+    IneffectiveSetting, Topology, ineffective_consumer_arguments, steps_to_examine,
+};
+use warren_node::base::statistics::episodes::Habit;
+
+use super::budget::Budgets;
+use super::report::{Advice, Object, Report, client_subject, consumer_name, queue};
+use super::survey::Survey;
+use super::{FindingKind, ObjectType};
+
+/// A habit must last this long and occur this often, and at least once in `HABIT_INTERVAL_MS_MAX` on average. An
+/// application that starts declares many queues, and a script that runs now and then needs its connection.
+const HABIT_MS_MIN: u64 = 20_000;
+const HABIT_COUNT_MIN: u64 = 20;
+const HABIT_INTERVAL_MS_MAX: u64 = 2000;
+
+const REDECLARE: &str = "Correct the application or the policy. The arguments of an existing object change only if it \
+                         is deleted and declared again; a policy can set most of them at once.";
+
+/// Takes the steps to examine these arguments from the budget of a vhost. Returns false if it has too few.
+fn take_steps(budgets: &Budgets, vhost: &str, arguments: &FieldTable) -> bool {
+    let steps = &budgets.of(vhost).rules;
+    !steps.is_exceeded() && steps.take(steps_to_examine(arguments))
+}
+
+pub(super) fn examine_declarations(
+    topology: &Topology,
+    is_clustered: bool,
+    budgets: &Budgets,
+    report: &mut Report,
+) {
+    let queues = topology
+        .named_queues()
+        .filter(|it| !it.arguments.inner().is_empty() || it.effective_policy.is_some());
+    let mut queues: Vec<_> = queues.collect();
+    queues.sort_unstable_by_key(|entry| entry.id);
+    for entry in queues.into_iter().filter(|entry| take_steps(budgets, &entry.vhost, &entry.arguments)) {
+        for setting in entry.ineffective_settings() {
+            ineffective(report, queue(entry), &setting, REDECLARE, QUEUES);
+        }
+        if let Some(reason) = entry.migration_obstacle().filter(|_| is_clustered) {
+            let setting = IneffectiveSetting { key: "ha-mode".to_owned(), reason };
+            ineffective(
+                report,
+                queue(entry),
+                &setting,
+                "Replace the queue, or exclude it from the policy.",
+                QUEUES,
+            );
+        }
+    }
+    for vhost in topology.vhosts() {
+        for exchange in
+            topology.exchanges(&vhost).into_iter().filter(|it| take_steps(budgets, &vhost, &it.arguments))
+        {
+            for setting in exchange.ineffective_settings() {
+                let object = (ObjectType::Exchange, Some(&*vhost), &*exchange.name);
+                ineffective(report, object, &setting, REDECLARE, EXCHANGES);
+            }
+        }
+        for (policy, setting) in topology.outranked_policies(&vhost, &budgets.of(&vhost).rules) {
+            let object = (ObjectType::Policy, Some(&*vhost), &*policy.name);
+            let remedy = "Add this key to the other policy, or change the patterns or priorities.";
+            ineffective(report, object, &setting, remedy, POLICIES);
+        }
+        for (policy, setting) in topology.ineffective_policies(&vhost, &budgets.of(&vhost).rules) {
+            let object = (ObjectType::Policy, Some(&*vhost), &*policy.name);
+            ineffective(report, object, &setting, "Correct the policy, or delete it.", POLICIES);
+        }
+    }
+}
+
+pub(super) fn examine_clients(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
+    for consumer in survey.own_consumers.iter().filter(|it| take_steps(budgets, &it.vhost, &it.arguments)) {
+        let Some(entry) = topology.queue(&consumer.vhost, &consumer.queue) else { continue };
+        for mut setting in ineffective_consumer_arguments(&consumer.arguments, entry) {
+            setting.reason = format!("{} It is set by {}.", setting.reason, consumer_name(consumer));
+            let remedy = "Correct the arguments of basic.consume in this client.";
+            ineffective(report, queue(entry), &setting, remedy, CONSUMERS);
+        }
+    }
+    habits(survey, report);
+}
+
+/// Returns the command that shows the settings of an object, from its vhost and name.
+type Listing = fn(&str, &str) -> Option<CommandLine>;
+
+const QUEUES: Listing = |vhost, name| AdvisedCommand::ListQueueSettings { vhost, name }.line();
+const EXCHANGES: Listing = |vhost, name| AdvisedCommand::ListExchangeSettings { vhost, name }.line();
+const POLICIES: Listing = |vhost, name| AdvisedCommand::ListPolicySettings { vhost, name }.line();
+const CONSUMERS: Listing = |vhost, name| AdvisedCommand::ListConsumerSettings { vhost, name }.line();
+
+fn ineffective(
+    report: &mut Report,
+    object: Object<'_>,
+    setting: &IneffectiveSetting,
+    remedy: &'static str,
+    listing: Listing,
+) {
+    report.add(FindingKind::IneffectiveSetting, object, &setting.key, || Advice {
+        summary: format!("'{}' has no effect.", setting.key),
+        evidence: setting.reason.clone(),
+        remedy: remedy.to_owned(),
+        command: object.1.and_then(|vhost| listing(vhost, object.2)),
+        since_ms: None,
+    });
+}
+
+fn habits(survey: &Survey, report: &mut Report) {
+    for (client, episode, name) in survey.habits.iter() {
+        let lasted_ms = episode.last_ms.saturating_sub(episode.since_ms);
+        if lasted_ms < HABIT_MS_MIN || episode.count < HABIT_COUNT_MIN.max(lasted_ms / HABIT_INTERVAL_MS_MAX)
+        {
+            continue;
+        }
+        let (kind, action, noun, remedy) = match client.habit {
+            Habit::Connecting => (
+                FindingKind::ConnectionPerMessage,
+                "opens a connection",
+                "connection",
+                "Keep one connection open and publish on it. Opening one takes several round trips and a login.",
+            ),
+            Habit::Declaring => (
+                FindingKind::DeclarationPerMessage,
+                "declares a queue",
+                "declaration",
+                "Declare queues once, after connecting. For replies, use one queue or amq.rabbitmq.reply-to.",
+            ),
+        };
+        let (object, host) =
+            ((ObjectType::Client, Some(&*client.vhost), &*client.user), client.host.to_string());
+        let name = client_subject(name);
+        report.add(kind, object, &host, || Advice {
+            summary: format!("{name} at {host} {action} for each message."),
+            evidence: format!(
+                "{} in {} served at most two messages each.",
+                count(episode.count, noun),
+                duration(lasted_ms)
+            ),
+            remedy: remedy.to_owned(),
+            command: AdvisedCommand::ListConnections { host: &host }.line(),
+            since_ms: Some(episode.since_ms),
+        });
+    }
+}

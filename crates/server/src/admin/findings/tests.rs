@@ -1,0 +1,124 @@
+//! The rules for incidents that are hard to stage. `amqp-tests/python/test_findings.py` stages the others.
+
+use amq_protocol::types::{AMQPValue, FieldTable};
+use warren_broker::ids::{MailboxLayout, QueueId};
+use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::topology::Command;
+use warren_cluster::manager::cluster_status::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
+use warren_node::base::statistics::StoppedPart;
+use warren_node::base::tls::ExpiringCertificate;
+
+use super::*;
+
+fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> Vec<Finding> {
+    examine_survey(
+        examine_declarations(topology, survey.cluster.is_some(), budgets),
+        survey,
+        topology,
+        budgets,
+    )
+}
+
+fn diagnose(survey: &Survey, topology: &Topology) -> Vec<Finding> {
+    diagnose_within(survey, topology, &Budgets::new(topology))
+}
+
+fn found(survey: &Survey) -> Vec<(FindingKind, String)> {
+    let findings = diagnose(survey, &Topology::new(MailboxLayout::single_node(1)));
+    findings.into_iter().map(|finding| (finding.kind, finding.object.name)).collect()
+}
+
+#[test]
+fn a_node_reports_its_own_troubles_in_the_order_of_their_severity() {
+    let mut survey = Survey::default();
+    assert_eq!(found(&survey), []);
+    (survey.node.resources.disk_alarm, survey.node.storage.damaged_places) = (true, 1);
+    survey.node.stopped.push(StoppedPart::default());
+    let [subject, file, expires_on] = [const { String::new() }; 3];
+    survey.certificates.push(ExpiringCertificate { subject, file, expires_on, seconds_left: -5 });
+    let kinds: Vec<_> = found(&survey).into_iter().map(|(kind, _)| kind.name()).collect();
+    assert_eq!(kinds, ["resource_alarm", "damaged_storage", "stopped_part", "expiring_certificate"]);
+}
+
+#[test]
+fn a_slow_or_missing_replica_gives_one_finding() {
+    let after = |change: fn(&mut ClusterStatus)| {
+        let node =
+            |node| NodeStatus { node, name: format!("node{node}"), is_up: true, ..NodeStatus::default() };
+        let member = |node| GroupMember { node, is_voter: true, is_in_sync: true, ..GroupMember::default() };
+        let group = GroupOverview {
+            group: 1,
+            leader: 1,
+            members: (1..=3).map(member).collect(),
+            ..Default::default()
+        };
+        let mut status = ClusterStatus {
+            replicas: 3,
+            nodes: (1..=3).map(node).collect(),
+            groups: vec![group],
+            ..Default::default()
+        };
+        change(&mut status);
+        found(&Survey { cluster: Some(status), ..Survey::default() })
+    };
+    let only = |kind, name: &str| vec![(kind, name.to_owned())];
+    assert_eq!(after(|_| {}), []);
+    assert_eq!(after(|status| status.nodes[1].has_slow_disk = true), only(FindingKind::SlowReplica, "node2"));
+    assert_eq!(
+        after(|status| status.groups[0].members[2].is_in_sync = false),
+        only(FindingKind::SlowReplica, "node3")
+    );
+    assert_eq!(after(|status| status.nodes[2].is_up = false), only(FindingKind::NodeDown, "node3"));
+    assert_eq!(
+        after(|status| status.nodes[1].foreign_peer = Some("other".to_owned())),
+        only(FindingKind::SecondCluster, "node2")
+    );
+    assert_eq!(
+        after(|status| status.groups[0].members.truncate(2)),
+        only(FindingKind::MissingReplicas, "node1")
+    );
+}
+
+#[test]
+fn a_vhost_that_is_too_complex_says_so_and_costs_the_others_nothing() {
+    let mut topology = Topology::new(MailboxLayout::single_node(1));
+    let exchange = |vhost: &str, name: String, kind: &str, alternate: String| {
+        let mut arguments = FieldTable::default();
+        arguments.insert("alternate-exchange".into(), AMQPValue::LongString(alternate.into()));
+        let (vhost, kind) = (vhost.to_owned(), kind.to_owned());
+        let [passive, durable, auto_delete, internal] = [false; 4];
+        Command::DeclareExchange { vhost, name, kind, passive, durable, auto_delete, internal, arguments }
+    };
+    let mut commands =
+        ["hostile", "other"].map(|name| Command::CreateVhost { name: name.to_owned() }).to_vec();
+    // Each of these exchanges is the start of a search through all that follow it.
+    commands
+        .extend((0..200).map(|at| exchange("hostile", format!("x{at}"), "fanout", format!("x{}", at + 1))));
+    commands.push(exchange("other", "orders".to_owned(), "topic", "missing".to_owned()));
+    commands.into_iter().for_each(|command| drop(topology.apply(command).unwrap()));
+    let budgets = Budgets::with_steps(&topology, 10_000, 1000);
+    let findings = diagnose_within(&Survey::default(), &topology, &budgets);
+    let has = |kind, name: &str| findings.iter().any(|it| it.kind == kind && it.object.name == name);
+    assert!(has(FindingKind::UnexaminedVhost, "hostile") && !has(FindingKind::UnexaminedVhost, "other"));
+    assert!(has(FindingKind::DeadEnd, "orders"), "{findings:?}");
+}
+
+#[test]
+fn a_migration_is_reported_until_it_is_complete_although_its_queue_is_empty() {
+    let mut topology = Topology::new(MailboxLayout { node: 1, shards: 1, groups: 1 });
+    let mut spec = PolicySpec::default();
+    spec.definition.insert("ha-mode".into(), AMQPValue::LongString("all".into()));
+    let commands = [
+        Command::CreateVhost { name: "/".to_owned() },
+        Command::declare_queue("/", "orders", true),
+        Command::SetPolicy { vhost: "/".to_owned(), scope: PolicyScope::User, name: "ha".to_owned(), spec },
+        Command::StartMigration { id: QueueId(1) },
+        Command::CompleteMigration { id: QueueId(2) },
+    ];
+    let is_reported = commands.map(|command| {
+        topology.apply_from(1, command).unwrap();
+        topology.apply_policies();
+        diagnose(&Survey::default(), &topology).iter().any(|it| it.kind == FindingKind::SlowMigration)
+    });
+    assert_eq!(is_reported, [false, false, false, true, false]);
+}
