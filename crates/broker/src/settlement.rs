@@ -1,4 +1,4 @@
-//! The ways in which a delivery ends. Channels choose them, queues carry them out, and promises store them.
+//! The ways in which a delivery ends. Channels choose them, queues carry them out, and a two-phase commit stores them.
 
 use serde::{Deserialize, Serialize};
 

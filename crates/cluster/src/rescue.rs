@@ -3,7 +3,7 @@
 //! Raft excludes this as long as disks keep what they have synced. It happens if the volume of one node is reset to a
 //! snapshot while a second node is behind and the third is down: the first two cannot know what they lack, and continue.
 //! Both sides may then have confirmed messages, so neither log may simply replace the other. The majority's history stays,
-//! and the returning node writes its messages to backup files (`admin/messages/backup/rescue.rs`):
+//! and the returning node writes its messages to backup files (`crates/server/src/admin/messages/backup/rescue.rs`):
 //!
 //! - A diverged replica is saved, and then replaced by the leader's snapshot.
 //! - If the majority also lacks one of the node's queues, all its messages are saved, and it never serves again.
@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use warren_broker::ids::{GroupId, QueueId};
-use warren_node::base::hold::ShardImage;
+use warren_node::base::barrier::ShardImage;
 
 use super::handle::Cluster;
 

@@ -1,5 +1,6 @@
-//! MQTT 3.1, 3.1.1 and 5.0 as a [translator](warren_protocol::translation) to AMQP 0-9-1. Names and conversions are those of
-//! RabbitMQ 4.2; `docs/reference/mqtt.md` has the details. Section numbers refer to the OASIS standard for 5.0.
+//! MQTT 3.1, 3.1.1 and 5.0 as a [translator](warren_protocol::translation) to AMQP 0-9-1. Names and conversions are
+//! those of RabbitMQ 4.2; `docs/reference/mqtt.md` has the details. Section numbers refer to the OASIS standard for
+//! 5.0.
 //!
 //! | MQTT | AMQP 0-9-1 |
 //! |---|---|

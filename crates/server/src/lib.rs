@@ -62,8 +62,8 @@ pub use warren_cluster::repair::is_repair_due;
 pub use warren_cluster::upgrade::NodeVersions;
 pub use warren_node::base::connections::slots::ConnectionSlot;
 pub use warren_node::base::events::taps::{TapSpec, Tapped, TappedMessage};
-pub use warren_node::base::patience::OUTDATED;
 pub use warren_node::base::resources::machine::{FileLimits, memory_bytes};
+pub use warren_node::base::retry_deadline::OUTDATED;
 pub use warren_node::base::statistics;
 pub use warren_node::base::tls::{
     ExpiringCertificate, PeerCertificate, ReloadOutcome, Tls, TlsSession, expiring_certificates,

@@ -75,7 +75,7 @@ const STORE_VALUES: [&str; 13] = [
     "Forward",
     "Layout",
     "LogRecord",
-    "Promise",
+    "Prepared",
     "Retained",
     "SegmentPosition",
     "StoredOffset",

@@ -57,7 +57,8 @@ fn knows_all_due_times(core: &Core, at: SegmentPosition) -> bool {
         && withheld.all(|seq| segment.record(*seq).is_some())
 }
 
-/// Frees about `bytes_to_free` bytes of memory, but keeps the next messages as far as they fit into the queue's [share](Self::set_memory_share).
+/// Frees about `bytes_to_free` bytes of memory, but keeps the next messages as far as they fit into the queue's
+/// [share](Self::set_memory_share).
 pub(super) fn spill(
     core: &mut Core,
     kind: &mut Kind,

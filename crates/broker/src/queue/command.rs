@@ -13,7 +13,7 @@ use super::incoming::{duplicates, publishing};
 use super::kinds::{Kind, waiting};
 use super::operators::{operations, poison};
 use super::store::{Change, StoreState};
-use super::transactions::{commits, promises};
+use super::transactions::{commits, prepared};
 use super::{
     CommitPart, ConsumerId, ConsumerSpec, DeathReason, DueMessages, Effect, Forwards, Operation,
     OperationResult, Options, PartRefusal, Queue, Reserved, SeqRange, Settlement, cold_storage, expiry,
@@ -48,8 +48,8 @@ pub enum QueueCommand {
     Forwarded(u64, QueueId),
     /// The attempt of an [`Effect::SendOutcome`] has ended. Unless the target has logged the outcome, it is repeated.
     OutcomeSent { target: QueueId, token: u64, is_logged: bool },
-    /// The transaction with this token, to which the queue has promised messages, is committed or has failed.
-    EndPromise { token: u64, is_committed: bool },
+    /// The transaction with this token, for which the queue has prepared settlements, is committed or has failed.
+    ResolvePrepared { token: u64, is_committed: bool },
     /// Acknowledge, reject or requeue deliveries. Requeued messages get their old positions.
     Settle(Settlement, ConsumerId, Vec<SeqRange>),
     /// Acknowledge or reject deliveries that a replicated queue has taken back, as far as no consumer has them again.
@@ -194,7 +194,7 @@ impl Queue {
     /// The answer is valid only when the record of this command is durable. There is one even for a repeated question,
     /// because only its commit proves that no other leader has taken over.
     pub fn abandon(&mut self, token: u64, now_ms: u64, effects: &mut Vec<Effect>) -> bool {
-        self.answer(now_ms, effects, |core, _, _| promises::abandon(core, token))
+        self.answer(now_ms, effects, |core, _, _| prepared::abandon(core, token))
     }
 
     /// Cancels, commits or rolls back the messages with an ID, and appends the effects. The result holds only when all records
@@ -324,11 +324,11 @@ impl Queue {
             Command::OutcomeSent { target, token, is_logged } => {
                 commits::outcome_sent(&mut self.core, target, token, is_logged, effects);
             }
-            Command::EndPromise { token, is_committed } => {
-                promises::end_promise(&mut self.core, &mut self.kind, token, is_committed, now_ms, effects);
+            Command::ResolvePrepared { token, is_committed } => {
+                prepared::resolve(&mut self.core, &mut self.kind, token, is_committed, now_ms, effects);
             }
             Command::Settle(settlement, consumer, ranges) => {
-                self.kind.settle_unless_promised(
+                self.kind.settle_unless_prepared(
                     &mut self.core,
                     settlement,
                     consumer,

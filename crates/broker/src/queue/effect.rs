@@ -151,7 +151,7 @@ pub enum Effect {
     Log(Changes),
     /// Duplicates were dropped. They can be confirmed when everything logged so far is safe.
     DuplicatesDropped,
-    /// Send the messages of a decided transaction to a queue in another place, as soon as everything logged so far is
+    /// Send the messages of a decided transaction to a queue of another participant, as soon as everything logged so far is
     /// safe. Then send [`super::QueueCommand::Forwarded`]. `completed_below` is that of the [`super::CommitKey`].
     Forward {
         target: QueueId,
@@ -161,14 +161,14 @@ pub enum Effect {
         /// Boxed, so that the frequent effects stay small.
         batch: Box<Batch>,
     },
-    /// Send [`super::QueueCommand::EndPromise`] to a queue in another place, as soon as everything logged so far is safe.
-    /// Then send [`super::QueueCommand::OutcomeSent`].
+    /// Send [`super::QueueCommand::ResolvePrepared`] to a queue of another participant, as soon as everything logged so
+    /// far is safe. Then send [`super::QueueCommand::OutcomeSent`].
     SendOutcome {
         target: QueueId,
         token: u64,
     },
-    /// Call [`super::Queue::abandon`] on the deciding queue. If the transaction has failed, or that queue is deleted, send
-    /// [`super::QueueCommand::EndPromise`]. The effect is repeated while the promise lasts.
+    /// Call [`super::Queue::abandon`] on the coordinator. If the transaction has failed, or that queue is deleted, send
+    /// [`super::QueueCommand::ResolvePrepared`]. The effect is repeated until the outcome is known.
     AskForOutcome(super::TransactionId),
     /// Publish a message to the dead-letter exchange, then send [`super::QueueCommand::DeadLettered`].
     DeadLetter {

@@ -57,10 +57,10 @@ use consumers::throttle;
 use deletion::pending_deletion;
 pub use effect::{DeathReason, Delivery, DeliveryEntry, Effect, GetReply, Notice};
 pub use expiry::due_loading::{DueMessages, DueRequest};
-pub use incoming::charges::{Charges, Usage};
 pub use incoming::priorities::Priorities;
 pub use incoming::producers::{ProducerInfo, ProducerStats};
-use incoming::{charges, duplicates, producers};
+pub use incoming::quota::{QuotaStatus, Usage};
+use incoming::{duplicates, producers, quota};
 use kinds::stream::commands;
 pub use kinds::{
     FeatureStats, GroupInfo, GroupStats, OffsetInfo, RetainedMessage, RetainedPage, StreamStats, TenantInfo,
@@ -86,7 +86,7 @@ pub use store::{
 };
 use transactions::commits;
 pub use transactions::commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
-pub use transactions::promises::TransactionId;
+pub use transactions::prepared::TransactionId;
 
 use self::core::Core;
 use super::counts::MessageCounts;
@@ -117,7 +117,7 @@ pub struct QueueCounts {
     pub unacked: u64,
     /// Being dead-lettered, or claimed by an operator.
     pub dead_lettering: u64,
-    /// The numbers of the oldest and the newest transaction whose messages the queue keeps for other places.
+    /// The numbers of the oldest and the newest transaction whose messages the queue keeps for other participants.
     pub pending_commits: Option<(u64, u64)>,
     pub consumers: u32,
     /// No message is ready, although a consumer with a priority of 0 or more could take one.
@@ -363,9 +363,9 @@ impl Queue {
         pending_deletion::keeps_leftovers(&self.core)
     }
 
-    /// Sets the charges for the next commands. Returns what the commands before have left of theirs.
-    pub fn replace_charges(&mut self, charges: Option<Charges>) -> Option<Charges> {
-        charges::replace_charges(&mut self.core, charges)
+    /// Sets the quota for the next commands. Returns what the commands before have left of theirs.
+    pub fn replace_quota(&mut self, quota: Option<QuotaStatus>) -> Option<QuotaStatus> {
+        quota::replace_quota(&mut self.core, quota)
     }
 
     /// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages
@@ -373,13 +373,13 @@ impl Queue {
     /// The work grows with the number of segments.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
-        charges::stored_bytes(&self.core)
+        quota::stored_bytes(&self.core)
     }
 
     /// Returns the dead letters that have not left the queue yet. Their size is an estimate if there are many.
     #[must_use]
     pub fn dead_letters_in_flight(&self) -> Usage {
-        charges::dead_letters_in_flight(&self.core)
+        quota::dead_letters_in_flight(&self.core)
     }
 
     /// Returns the approximate memory for message IDs.

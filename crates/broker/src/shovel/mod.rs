@@ -85,8 +85,9 @@ impl Shovel {
         &self.settings
     }
 
-    /// Whether messages keep their [original parts](warren_protocol::properties::Properties::original). Another broker could
-    /// not read them, or could forge a user ID in them. And they would hide the properties that the shovel or link sets.
+    /// Whether messages keep their [original parts](warren_protocol::properties::Properties::original). Another broker
+    /// could not read them, or could forge a user ID in them. And they would hide the properties that the shovel or
+    /// link sets.
     #[must_use]
     pub fn keeps_originals(&self) -> bool {
         let ShovelSettings { source, destination, publish_properties, .. } = &self.settings;

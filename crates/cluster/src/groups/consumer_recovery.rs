@@ -46,8 +46,8 @@ impl ConsumerRecovery {
         Self { deadline_ms, deliver_at_ms, was_held: false, nodes, delayed, delayed_consumers }
     }
 
-    /// The hold of a backup also keeps the reports back, so the timeouts begin at its end. Otherwise the messages of healthy
-    /// consumers would be delivered a second time.
+    /// The barrier of a backup also keeps the reports back, so the timeouts begin at its end. Otherwise the messages of
+    /// healthy consumers would be delivered a second time.
     pub(super) fn follow_hold(&mut self, is_held: bool, now_ms: u64) {
         if std::mem::replace(&mut self.was_held, is_held) || is_held {
             self.deadline_ms = now_ms + RECOVERY_TIMEOUT_MS;

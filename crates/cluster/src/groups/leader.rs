@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use warren_broker::ids::{GroupId, NodeId, QueueId};
 use warren_broker::queue::QueueCommand;
 use warren_broker::topology::QueueEntry;
+use warren_node::base::barrier::BarrierInput;
 use warren_node::base::containment::{StoppedParts, planted_panic};
-use warren_node::base::hold::HoldInput;
 use warren_node::base::inputs::ShardInput;
 use warren_node::base::mailbox::Mailbox;
 use warren_node::base::requests::{
@@ -296,7 +296,7 @@ impl Leader {
             inputs.extend(input.map(adapt_input));
         };
         released.into_iter().for_each(&mut hand_over);
-        // During the hold of a backup, all requests wait as if they needed declarations that have not arrived.
+        // During the barrier of a backup, all requests wait as if they needed declarations that have not arrived.
         let is_held = shard.holds_requests();
         sessions.take_requests(if is_held { 0 } else { metadata_index }, &mut hand_over);
         consumer_recovery.iter_mut().for_each(|recovery| recovery.follow_hold(is_held, now_ms));
@@ -459,13 +459,13 @@ impl Leader {
                     self.pending_operator_replies.push_back((index, OperatorReply { reply_to, response }));
                 }
             }
-            ShardInput::Hold(input) => match *input {
-                HoldInput::Image(request) => self.shard.send_image(request, Some(self.term)),
-                HoldInput::Confirm(term, reply_to) if term == self.term => {
+            ShardInput::Barrier(input) => match *input {
+                BarrierInput::Image(request) => self.shard.send_image(request, Some(self.term)),
+                BarrierInput::Confirm(term, reply_to) if term == self.term => {
                     let reply = OperatorReply { reply_to, response: QueueResponse::Done };
                     self.pending_operator_replies.push_back((self.shard.log().last_index(), reply));
                 }
-                HoldInput::Confirm(..) | HoldInput::Resume => {}
+                BarrierInput::Confirm(..) | BarrierInput::Resume => {}
             },
             input => self.shard.handle(input, now_ms),
         }

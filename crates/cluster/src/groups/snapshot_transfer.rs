@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use warren_broker::debug_unreachable;
 use warren_broker::ids::{NodeId, QueueId};
-use warren_node::base::hold::ShardImage;
+use warren_node::base::barrier::ShardImage;
 use warren_node::base::resources::disk_budget::margin_bytes;
 use warren_node::queues::snapshots::{Piece, RestoreLink};
 use warren_replication::{Damage, Work};

@@ -56,7 +56,7 @@ impl Effects {
             let migrated = outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor);
             migrated.for_each(|(predecessor, _)| self.notify_consumers(predecessor));
             self.close_connections(outcome);
-            self.update_storage_accounts(outcome);
+            self.update_quotas(outcome);
         }
         if outcomes.iter().any(|outcome| outcome.affects_policies) {
             by_policies.iter().for_each(|queue| self.reconfigure(queue));
@@ -105,7 +105,7 @@ impl Effects {
     }
 
     /// A new limit applies before its request is answered, and a new vhost does not inherit the charges of a deleted one.
-    fn update_storage_accounts(&self, outcome: &Outcome) {
+    fn update_quotas(&self, outcome: &Outcome) {
         let accounts = &self.shared.resources.storage;
         for queue in outcome.deleted_queues.iter().filter(|it| it.role == QueueRole::AtLeastOnce) {
             accounts.of(&queue.vhost).clear_waiting();

@@ -17,22 +17,22 @@ use crate::base::requests::{QueueRequest, ReplyTo};
 /// The reason in [`CommitRefusal::Target`] if the queue that was to forward the messages is gone.
 pub(crate) const DELETED: &str = "was deleted during the commit";
 
-/// The part of a transaction for one place.
+/// The part of a transaction for one participant.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Commit {
     /// One for each queue, because each is compared with the queue's limits separately.
     pub parts: Vec<(QueueId, CommitPart)>,
     /// The names of the queues in `parts` that get messages, for [`Self::forward_deleted`].
     pub names: Vec<(QueueId, ObjectName)>,
-    /// The parts for other places, if this one decides. The first queue of `parts` keeps them.
+    /// The parts for other participants, if this one decides. The first queue of `parts` keeps them.
     pub forwards: Vec<ForwardedPart>,
     /// Identifies the forwarded messages in [`QueueRequest::AwaitCommit`]; 0 if the client does not ask for them.
     pub token: u64,
-    /// The place only says whether it would refuse the commit. It stores, settles and requeues nothing.
+    /// The participant only says whether it would refuse the commit. It stores, settles and requeues nothing.
     pub is_check: bool,
 }
 
-/// Reason why a place has not executed a commit.
+/// Reason why a participant has not executed a commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommitRefusal {
     /// A target does not take the messages. The text follows the name of the queue.
@@ -44,7 +44,7 @@ pub enum CommitRefusal {
     TooLarge(usize),
     /// A previous leader has refused the commit. The group keeps only this fact, not the reason.
     Forgotten,
-    /// This queue no longer exists. As the answer of a place, it means that the commit can be repeated without it.
+    /// This queue no longer exists. As the answer of a participant, it means that the commit can be repeated without it.
     Deleted(QueueId),
     /// A named consumer of this stream has settled a message before an earlier one.
     OutOfOrder(QueueId),
@@ -78,14 +78,15 @@ impl Commit {
             .flat_map(|(queue, part)| part.settlements.iter().map(|settlement| (*queue, settlement)))
     }
 
-    /// Takes the part of a deleted queue out, so that the place can try the commit again. Its messages become a forward
-    /// of another queue, which finds no target and makes them undeliverable.
+    /// Takes the part of a deleted queue out, so that the participant can try the commit again. Its messages become a
+    /// forward of another queue, which finds no target and makes them undeliverable.
     ///
     /// So they are in the record of the commit. If the client's node kept them afterwards, a crash in between would
     /// leave a job acknowledged and its result nowhere.
     ///
-    /// That is needed only if other queues of the place have settlements, because a refusal requeues their deliveries.
-    /// Otherwise the client's node begins again, which can choose among all places and wait for the messages.
+    /// That is needed only if other queues of the participant have settlements, because a refusal requeues their
+    /// deliveries. Otherwise the client's node begins again, which can choose among all participants and wait for the
+    /// messages.
     ///
     /// # Errors
     /// If no other queue has settlements, or the client would wait for this one to forward its messages.
@@ -100,7 +101,7 @@ impl Commit {
         let (_, CommitPart { batch, .. }) = self.parts.remove(at);
         if let Some((_, name)) = self.names.iter().find(|(queue, _)| *queue == id).filter(|_| batch.count > 0)
         {
-            self.forwards.push(ForwardedPart { target: id, name: name.clone(), has_promise: false, batch });
+            self.forwards.push(ForwardedPart { target: id, name: name.clone(), is_prepared: false, batch });
         }
         if self.token == 0 {
             self.parts.sort_by_key(|(queue, _)| {

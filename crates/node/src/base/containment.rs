@@ -6,10 +6,10 @@
 //!
 //! | Panic in | Consequence | Code |
 //! |---|---|---|
-//! | a declaration | the draft of the topology is dropped, and the command fails | `metadata/draft.rs`, `metadata/refusals.rs` |
+//! | a declaration | the draft of the topology is dropped, and the command fails | `crates/cluster/src/metadata/draft.rs`, `crates/cluster/src/metadata/refusals.rs` |
 //! | a queue | the queue stops, and keeps its messages | `queues/shard/stopped.rs` |
-//! | a group, outside its queues | this node takes no more part in the group | `cluster/groups/stopped.rs` |
-//! | a task that holds no messages | the task ends | `start/tasks.rs` |
+//! | a group, outside its queues | this node takes no more part in the group | `crates/cluster/src/groups/stopped.rs` |
+//! | a task that holds no messages | the task ends | `crates/server/src/start/tasks.rs` |
 //!
 //! The list is only in memory. A restart tries everything again, except the parts that `[recovery]` names.
 

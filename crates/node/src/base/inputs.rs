@@ -14,8 +14,8 @@ use warren_broker::topology::{Outcome, QueueEntry};
 use warren_broker::{queue, topology};
 use warren_protocol::error::AmqpError;
 
+use super::barrier::BarrierInput;
 use super::connections::service::OutOfService;
-use super::hold::HoldInput;
 use super::mailbox::Mailbox;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
@@ -99,7 +99,7 @@ pub enum QueueStatsRequest {
         with_consumers: bool,
         reply: oneshot::Sender<Vec<QueueStats>>,
     },
-    /// Measures the stored bytes of each queue, and brings the account of its vhost up to date.
+    /// Measures the stored bytes of each queue, and brings the quota of its vhost up to date.
     StoredBytes {
         queues: Vec<QueueId>,
         reply: oneshot::Sender<Vec<(QueueId, u64)>>,
@@ -153,7 +153,7 @@ pub enum ShardInput {
     /// For the queues of other nodes and groups: keeps the sender until all messages of this
     /// [publisher](warren_broker::batch::Batch::publisher) have their results.
     AwaitPublishes(u32, Arc<oneshot::Sender<()>>),
-    Hold(Box<HoldInput>),
+    Barrier(Box<BarrierInput>),
     /// The node stops. Logs what the next start needs, then replies.
     Stop(oneshot::Sender<()>),
 }

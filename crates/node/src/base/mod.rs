@@ -14,9 +14,10 @@
 //! - `statistics`, `events`: the counters that tasks raise, and the events that they publish
 //! - `refused_publishes`: counts and logs the publishes that no queue has stored
 //! - `shutdown`: the orderly stop; `containment`: limits the damage of a panic
-//! - `hold`: the wait of all queues at the start of a backup
-//! - `patience`: waits for states of a cluster that pass by themselves
+//! - `barrier`: the wait of all queues at the start of a backup
+//! - `retry_deadline`: waits for states of a cluster that pass by themselves
 
+pub mod barrier;
 pub mod clock;
 pub mod cluster;
 pub mod commit;
@@ -25,17 +26,16 @@ pub mod connections;
 pub mod containment;
 pub mod current_topology;
 pub mod events;
-pub mod hold;
 pub mod inputs;
 pub mod mailbox;
 pub mod metadata_sync;
 pub mod node_requests;
-pub mod patience;
 mod queue_deletion;
 pub mod queue_mailboxes;
 pub mod refused_publishes;
 pub mod requests;
 pub mod resources;
+pub mod retry_deadline;
 pub mod routing;
 pub mod shared;
 pub mod shutdown;

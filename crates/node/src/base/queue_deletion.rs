@@ -11,8 +11,8 @@ use warren_broker::topology::QueueEntry;
 use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::inputs::{AppliedCommand, DeleteQueue, MetadataInput};
-use super::patience::OUTDATED;
 use super::requests::{Goal, QueueRequest};
+use super::retry_deadline::OUTDATED;
 use super::shared::Shared;
 use super::shutdown::shutdown_error;
 

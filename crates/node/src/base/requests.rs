@@ -71,7 +71,7 @@ pub enum QueueRequest {
     Noop,
     /// The queue is about to be deleted: dead letters whose targets are not available become undeliverable.
     GiveUpDeadLetters,
-    /// The part of a transaction for all queues in the same place as this one.
+    /// The part of a transaction for all queues of the same participant as this one.
     Commit(Box<Commit>),
     /// Gets its response when the transaction with this token, which the queue has decided, has reached all its targets.
     AwaitCommit(u64),
@@ -87,12 +87,13 @@ pub enum QueueRequest {
     },
     /// Asks for the size of all messages. Unlike [`Self::Counts`], this is no use of the queue.
     MessageBytes,
-    /// Tells a queue the outcome of a transaction to which it has promised messages. The response waits until it is logged.
-    EndPromise {
+    /// Tells a queue the outcome of a transaction for which it has prepared settlements. The response waits until it is
+    /// logged.
+    ResolvePrepared {
         token: u64,
         is_committed: bool,
     },
-    /// Asks the deciding queue to give up the transaction with this token, unless it has decided it.
+    /// Asks the coordinator to give up the transaction with this token, unless it has decided it.
     Abandon(u64),
     /// Gets the counts when they have reached the goal, and otherwise after some seconds.
     AwaitCounts(Goal),
@@ -186,7 +187,7 @@ impl QueueRequest {
                     | Self::AwaitCounts(_)
                     | Self::Commit(_)
                     | Self::AwaitCommit(_)
-                    | Self::EndPromise { .. }
+                    | Self::ResolvePrepared { .. }
                     | Self::Abandon(_)
                     | Self::Operator(_)
             )

@@ -15,6 +15,7 @@ use warren_config::Config;
 use warren_protocol::error::{AmqpError, precondition_failed};
 use warren_storage::FormatFile;
 
+use super::barrier::Barrier;
 use super::clock::Clock;
 use super::cluster::{ClusterState, node_name};
 use super::connections::Connections;
@@ -22,7 +23,6 @@ use super::containment::StoppedParts;
 use super::current_topology::CurrentTopology;
 use super::events::Events;
 use super::events::topology::PendingEvents;
-use super::hold::Hold;
 use super::inputs::{AppliedCommand, MetadataInput, TransactionInput};
 use super::mailbox::Mailbox;
 use super::metadata_sync::MetadataSync;
@@ -57,7 +57,7 @@ pub struct Shared {
     pub connections: Arc<Connections>,
     pub resources: Arc<Resources>,
     pub events: Events,
-    pub hold: Hold,
+    pub barrier: Barrier,
     /// Queues, groups and tasks that need an operator.
     pub stopped_parts: StoppedParts,
     pub statistics: Arc<Statistics>,
@@ -108,7 +108,7 @@ impl Shared {
             metadata: Arc::new(Mailbox::new(mailbox_bytes)),
             transactions: Arc::new(Mailbox::new(mailbox_bytes)),
             metadata_sync: MetadataSync::default(),
-            hold: Hold::default(),
+            barrier: Barrier::default(),
             stopped_parts: StoppedParts::default(),
             growth_locks: GrowthLocks::default(),
             next_id: AtomicU64::new(id_base + 1),

@@ -1,18 +1,19 @@
 //! How a `tx.commit` is atomic over the nodes and groups of a cluster.
 //!
-//! A *place* is a Raft group, or a node with its queues that are not replicated. A place executes its part of a
+//! A *participant* is a Raft group, or a node with its queues that are not replicated. A participant executes its part of a
 //! transaction as a whole, or refuses it and requeues the deliveries that it would have settled. Most transactions have
-//! one place, and need nothing more. With several, one of them decides:
+//! one participant, and need nothing more. With several, this is a two-phase commit, and one of their queues is the
+//! *coordinator*:
 //!
-//! 1. The other places check their parts, so that a full queue refuses the commit before it has any effect. Those with jobs
-//!    also log a promise: they give these to no other worker until they know the outcome.
-//! 2. The deciding place logs its own part together with the messages for all others. That is the decision.
-//! 3. The deciding place sends the outcome and the messages, and repeats that after each failure until their targets have
-//!    them. The targets recognise a repetition. The client gets `commit-ok` when all have arrived.
+//! 1. The other participants check their parts, so that a full queue refuses the commit before it has any effect. Those
+//!    with jobs also *prepare*: they give these to no other worker until they know the outcome.
+//! 2. The coordinator's participant logs its own part together with the messages for all others. That is the decision.
+//! 3. The coordinator's participant sends the outcome and the messages, and repeats that after each failure until their
+//!    targets have them. The targets recognise a repetition. The client gets `commit-ok` when all have arrived.
 //!
 //! A worker acknowledges a job in one group, and publishes its result to another. The job's group decides, so the
-//! acknowledgement and the result are in one Raft entry. If the worker's node sent each to its own place and failed in
-//! between, the job would be gone without a result, or be delivered again and get a second one.
+//! acknowledgement and the result are in one Raft entry. If the worker's node sent each to its own participant and
+//! failed in between, the job would be gone without a result, or be delivered again and get a second one.
 //!
 //! Messages for a deleted queue become undeliverable. Another queue of the transaction forwards them, so that they are
 //! in the record of the decision. If there is none, the commit has no other effect, and the client's node keeps them.
@@ -33,16 +34,16 @@ use warren_platform::sometimes;
 use warren_protocol::error::{AmqpError, precondition_failed};
 
 use super::transfer::TaskTransfers;
+use crate::base::barrier::Held;
 use crate::base::clock::Clock;
 use crate::base::cluster::ClusterState;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::current_topology::CurrentTopology;
-use crate::base::hold::Held;
 use crate::base::inputs::{ShardInput, TransactionInput};
-use crate::base::patience::PATIENCE_MS;
 use crate::base::queue_mailboxes::QueueMailboxes;
 use crate::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use crate::base::resources::disk_budget;
+use crate::base::retry_deadline::RETRY_DEADLINE_MS;
 use crate::base::shared::Shared;
 use crate::base::shutdown::shutdown_error;
 use crate::base::ticket::MissingCopy;
@@ -53,14 +54,14 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for which a client of a cluster waits for the queue of undeliverable messages, which needs a majority.
 const UNDELIVERABLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay before a place that was not reached is asked again.
+/// Delay before a participant that was not reached is asked again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct Participant {
     /// The index of the mailbox of a queue client; `None` for this node.
     remote: Option<u16>,
-    /// Queues that were deleted since the publish count as another place. Their messages are then forwarded, and
+    /// Queues that were deleted since the publish count as another participant. Their messages are then forwarded, and
     /// become undeliverable. Otherwise the commit would acknowledge a job, and drop its result in silence.
     is_deleted: bool,
 }
@@ -69,39 +70,39 @@ struct Place {
 ///
 /// # Errors
 /// 406 if a queue refuses it, 404 if one has stopped or its node is down, 541 if it is unreachable otherwise, or the disks have no room in time. The
-/// deliveries that it would have settled are requeued. If the deciding place did not answer, the whole transaction may have
-/// taken effect all the same. 320 if this node is stopping.
+/// deliveries that it would have settled are requeued. If the coordinator's participant did not answer, the whole
+/// transaction may have taken effect all the same. 320 if this node is stopping.
 pub(crate) async fn commit(
     shared: &Shared,
     vhost: &str,
     publishes: Vec<QueuePublishes>,
     settled: Vec<SettledDeliveries>,
 ) -> Result<Option<Arrival>, AmqpError> {
-    shared.hold.pass(Held::Commits).await;
+    shared.barrier.pass(Held::Commits).await;
     let copied = |it: &QueuePublishes| disk_budget::batch_bytes(&shared.queues, it.target, &it.batch.records);
     let copied_bytes = publishes.iter().map(copied).sum();
     let mut queues = by_queue(&shared.current_topology, &shared.queues, publishes, settled);
-    let mut places = Places::of(&queues);
+    let mut participants = Participants::of(&queues);
     let steps = async {
         let resources = &shared.resources;
         let has_room = resources.checked.until(|| resources.disk_budget.allows(copied_bytes));
-        if tokio::time::timeout(Duration::from_millis(PATIENCE_MS), has_room).await.is_err() {
+        if tokio::time::timeout(Duration::from_millis(RETRY_DEADLINE_MS), has_room).await.is_err() {
             resources.disk_budget.check(copied_bytes, || "the transaction".to_owned())?;
         }
         resources.spend(copied_bytes);
         check_settled_once(&shared.current_topology, &queues)?;
-        while let Some((place, deciding)) = deciding_queue(&queues)? {
-            let id = match places.execute(shared, &queues, place, deciding).await? {
+        while let Some((participant, coordinator)) = choose_coordinator(&queues)? {
+            let id = match participants.execute(shared, &queues, participant, coordinator).await? {
                 Attempt::Committed(arrival) => return Ok(arrival),
                 Attempt::Deleted(id) => id,
             };
             // Each attempt takes one queue out, so the loop ends.
-            let deleted = queues.iter_mut().find(|it| it.place == place && it.target.id == id);
+            let deleted = queues.iter_mut().find(|it| it.participant == participant && it.target.id == id);
             deleted
                 .ok_or_else(|| CommitRefusal::Deleted(id).into_error(&shared.topology()))?
-                .place
+                .participant
                 .is_deleted = true;
-            places = Places::of(&queues);
+            participants = Participants::of(&queues);
         }
         keep_messages(&shared.queues, shared.cluster.as_deref(), vhost, &queues).await.map(|()| None)
     };
@@ -114,7 +115,10 @@ pub(crate) async fn commit(
         result = steps => result,
         () = timeout => Err(shutdown_error()),
     };
-    places.0.iter().for_each(|(place, unsent)| place.requeue(&shared.queues, unsent.requeues()));
+    participants
+        .0
+        .iter()
+        .for_each(|(participant, unsent)| participant.requeue(&shared.queues, unsent.requeues()));
     result
 }
 
@@ -122,7 +126,7 @@ struct QueuePart {
     target: TargetQueue,
     /// Present if the part has messages.
     name: Option<ObjectName>,
-    place: Place,
+    participant: Participant,
     part: CommitPart,
     is_stream: bool,
 }
@@ -141,7 +145,8 @@ impl QueuePart {
 /// The result of an attempt that no queue has refused.
 enum Attempt {
     Committed(Option<Arrival>),
-    /// This queue of the deciding place is closed or deleted, although this node still knows it. Nothing has taken effect.
+    /// This queue of the coordinator's participant is closed or deleted, although this node still knows it. Nothing has
+    /// taken effect.
     Deleted(QueueId),
 }
 
@@ -186,7 +191,7 @@ fn by_queue(
         let name = (batch.count > 0).then_some(name);
         parts.insert(
             target.id,
-            (target, name, CommitPart { batch, settlements: Vec::new(), promised_to: None }),
+            (target, name, CommitPart { batch, settlements: Vec::new(), prepares_for: None }),
         );
     }
     for SettledDeliveries { source, settlement: kind, ranges } in settled {
@@ -204,7 +209,13 @@ fn by_queue(
         let entry = topology.queue_by_id(target.id);
         let remote = Some(target.shard).filter(|shard| *shard >= queues.layout().shards);
         let is_stream = entry.is_some_and(|entry| entry.settings.is_stream());
-        QueuePart { target, name, place: Place { remote, is_deleted: entry.is_none() }, part, is_stream }
+        QueuePart {
+            target,
+            name,
+            participant: Participant { remote, is_deleted: entry.is_none() },
+            part,
+            is_stream,
+        }
     };
     parts.into_values().map(locate).collect()
 }
@@ -217,7 +228,7 @@ fn by_queue(
 fn check_settled_once(current_topology: &CurrentTopology, queues: &[QueuePart]) -> Result<(), AmqpError> {
     for queue in queues {
         // Each consumer of a stream gets every message, and a deleted queue may have been one.
-        let may_be_stream = queue.is_stream || queue.place.is_deleted;
+        let may_be_stream = queue.is_stream || queue.participant.is_deleted;
         let reader = |settlement: &CommitSettlement| settlement.consumer.filter(|_| may_be_stream);
         let mut ranges: Vec<_> =
             queue.jobs().flat_map(|it| it.ranges.iter().map(move |range| (reader(it), *range))).collect();
@@ -230,98 +241,107 @@ fn check_settled_once(current_topology: &CurrentTopology, queues: &[QueuePart]) 
     Ok(())
 }
 
-/// Returns the queue that keeps the messages for other places, if there are any. Returns `None` if all queues are deleted.
+/// Returns the queue that keeps the messages for other participants, if there are any. Returns `None` if all queues are
+/// deleted.
 ///
 /// The choice follows these rules, in order:
 ///
-/// 1. If the transaction both settles and publishes in a queue with deduplication, that queue's place decides. Otherwise
-///    the copy could arrive first, and be dropped as a duplicate of the original, which is acknowledged afterwards.
+/// 1. If the transaction both settles and publishes in a queue with deduplication, that queue's participant decides.
+///    Otherwise the copy could arrive first, and be dropped as a duplicate of the original, which is acknowledged
+///    afterwards.
 /// 2. The queue is durable. Any other would lose the messages that it keeps in a crash.
-/// 3. The queue has jobs, so that a transaction with jobs of one place needs no promise.
-fn deciding_queue(queues: &[QueuePart]) -> Result<Option<(Place, TargetQueue)>, AmqpError> {
-    if queues.iter().all(|queue| queue.place == queues[0].place) {
+/// 3. The queue has jobs, so that a transaction with jobs of one participant needs no first phase.
+fn choose_coordinator(queues: &[QueuePart]) -> Result<Option<(Participant, TargetQueue)>, AmqpError> {
+    if queues.iter().all(|queue| queue.participant == queues[0].participant) {
         return Ok(queues
             .first()
-            .filter(|queue| !queue.place.is_deleted)
-            .map(|queue| (queue.place, queue.target)));
+            .filter(|queue| !queue.participant.is_deleted)
+            .map(|queue| (queue.participant, queue.target)));
     }
     let replaces =
         |queue: &&QueuePart| queue.target.drops_duplicates && queue.part.batch.count > 0 && queue.has_jobs();
-    let existing = || queues.iter().filter(|queue| !queue.place.is_deleted);
-    let required = existing().find(replaces).map(|queue| queue.place);
-    if existing().filter(replaces).any(|queue| Some(queue.place) != required) {
+    let existing = || queues.iter().filter(|queue| !queue.participant.is_deleted);
+    let required = existing().find(replaces).map(|queue| queue.participant);
+    if existing().filter(replaces).any(|queue| Some(queue.participant) != required) {
         return Err(precondition_failed(
             "cannot commit: the transaction settles and publishes in several queues that drop duplicates, and these \
              are not stored together; use one transaction for each of them",
         ));
     }
     let best = existing()
-        .max_by_key(|queue| (Some(queue.place) == required, queue.target.durable, queue.has_jobs()));
-    Ok(best.map(|queue| (queue.place, queue.target)))
+        .max_by_key(|queue| (Some(queue.participant) == required, queue.target.durable, queue.has_jobs()));
+    Ok(best.map(|queue| (queue.participant, queue.target)))
 }
 
 /// The parts of a transaction that were not sent yet.
 #[derive(Default)]
-struct Places(BTreeMap<Place, Commit>);
+struct Participants(BTreeMap<Participant, Commit>);
 
-impl Places {
+impl Participants {
     fn of(queues: &[QueuePart]) -> Self {
-        let mut places = Self::default();
-        for QueuePart { target, name, place, part, .. } in queues {
-            let commit = places.0.entry(*place).or_default();
+        let mut participants = Self::default();
+        for QueuePart { target, name, participant, part, .. } in queues {
+            let commit = participants.0.entry(*participant).or_default();
             commit.parts.push((target.id, part.clone()));
             commit.names.extend(name.clone().map(|name| (target.id, name)));
         }
-        places
+        participants
     }
 
-    /// Takes the steps of the module's header. With one place, that is only the decision.
+    /// Takes the steps of the module's header. With one participant, that is only the decision.
     async fn execute(
         &mut self,
         shared: &Shared,
         queues: &[QueuePart],
-        place: Place,
-        deciding: TargetQueue,
+        participant: Participant,
+        coordinator: TargetQueue,
     ) -> Result<Attempt, AmqpError> {
-        let others = || queues.iter().filter(|queue| queue.place != place);
-        let with_jobs = others().filter(|it| it.has_jobs() && it.target.durable && !it.place.is_deleted);
-        let promising: BTreeSet<_> = with_jobs.map(|queue| queue.place).collect();
-        let has_promise = |it: &QueuePart| promising.contains(&it.place) && !it.part.settlements.is_empty();
-        let forwards = others().filter(|it| it.name.is_some() || has_promise(it)).map(|it| ForwardedPart {
+        let others = || queues.iter().filter(|queue| queue.participant != participant);
+        let with_jobs =
+            others().filter(|it| it.has_jobs() && it.target.durable && !it.participant.is_deleted);
+        let preparing: BTreeSet<_> = with_jobs.map(|queue| queue.participant).collect();
+        let is_prepared =
+            |it: &QueuePart| preparing.contains(&it.participant) && !it.part.settlements.is_empty();
+        let forwards = others().filter(|it| it.name.is_some() || is_prepared(it)).map(|it| ForwardedPart {
             target: it.target.id,
             name: it.name.clone().unwrap_or_else(|| ObjectName::queue("")),
-            has_promise: has_promise(it),
+            is_prepared: is_prepared(it),
             batch: it.part.batch.clone(),
         });
         let forwards: Vec<_> = forwards.collect();
         let token = if forwards.is_empty() { 0 } else { shared.next_id() };
-        let entry = (token != 0).then(|| shared.topology().queue_by_id(deciding.id).cloned()).flatten();
+        let entry = (token != 0).then(|| shared.topology().queue_by_id(coordinator.id).cloned()).flatten();
         let durable_home = entry.filter(|it| it.survives_restart()).map(|it| it.home);
-        // Without this request, the queues would keep their jobs until they ask the deciding one.
-        let end_promises = || {
-            for queue in others().filter(|it| has_promise(it)) {
-                shared.queues.send(queue.target, QueueRequest::EndPromise { token, is_committed: false });
+        // Without this request, the queues would keep their jobs until they ask the coordinator.
+        let abort_prepared = || {
+            for queue in others().filter(|it| is_prepared(it)) {
+                shared
+                    .queues
+                    .send(queue.target, QueueRequest::ResolvePrepared { token, is_committed: false });
             }
         };
-        let preparations =
-            self.take_preparations(place, &promising, TransactionId { deciding: deciding.id, token });
+        let preparations = self.take_preparations(
+            participant,
+            &preparing,
+            TransactionId { coordinator: coordinator.id, token },
+        );
         if let Err(failure) = preparations.send(shared).await {
-            end_promises();
+            abort_prepared();
             return Err(failure.into_error(&shared.clock, &shared.current_topology, &shared.queues).await);
         }
-        if !promising.is_empty() {
-            sometimes!("jobs are promised to a transaction that is not decided");
+        if !preparing.is_empty() {
+            sometimes!("jobs are prepared for a transaction that is not decided");
         }
-        let mut decision = Commit { forwards, token, ..self.0.remove(&place).unwrap_or_default() };
-        decision.parts.sort_by_key(|(queue, _)| *queue != deciding.id);
-        match Self([(place, decision)].into()).send(shared).await {
+        let mut decision = Commit { forwards, token, ..self.0.remove(&participant).unwrap_or_default() };
+        decision.parts.sort_by_key(|(queue, _)| *queue != coordinator.id);
+        match Self([(participant, decision)].into()).send(shared).await {
             Ok(()) => {}
-            // Promises name the deciding queue, so no other one can take its place.
-            Err(Failure::Refused(CommitRefusal::Deleted(id))) if promising.is_empty() => {
+            // The prepared participants know this coordinator, so no other queue can replace it.
+            Err(Failure::Refused(CommitRefusal::Deleted(id))) if preparing.is_empty() => {
                 return Ok(Attempt::Deleted(id));
             }
             Err(Failure::Refused(refusal)) => {
-                end_promises();
+                abort_prepared();
                 return Err(refusal.into_error(&shared.topology()));
             }
             Err(unanswered) => {
@@ -330,28 +350,36 @@ impl Places {
                     .await);
             }
         }
-        // Only settlements are left that need no promise, such as requeues. The transaction has taken effect, so an error
+        // Only settlements are left that were not prepared, such as requeues. The transaction has taken effect, so an error
         // would mislead the client.
         for rest in self.0.values_mut() {
             rest.parts.retain(|(_, part)| !part.settlements.is_empty());
             rest.parts.iter_mut().for_each(|(_, part)| part.batch = Batch::default());
         }
         let _ = std::mem::take(self).send(shared).await;
-        Ok(Attempt::Committed((token != 0).then_some(Arrival { deciding, durable_home, token })))
+        Ok(Attempt::Committed((token != 0).then_some(Arrival { coordinator, durable_home, token })))
     }
 
-    /// Returns the requests that precede the decision: a promise, which is the last request to its place, or else a check.
-    fn take_preparations(&mut self, deciding: Place, promising: &BTreeSet<Place>, id: TransactionId) -> Self {
+    /// Returns the requests that precede the decision: a prepare, which is the last request to its participant, or else
+    /// a check.
+    fn take_preparations(
+        &mut self,
+        coordinator: Participant,
+        preparing: &BTreeSet<Participant>,
+        id: TransactionId,
+    ) -> Self {
         let mut requests: BTreeMap<_, _> =
-            promising.iter().filter_map(|place| self.0.remove_entry(place)).collect();
-        requests.values_mut().flat_map(|it| &mut it.parts).for_each(|(_, part)| part.promised_to = Some(id));
-        let checked = self.0.iter().filter(|(place, _)| **place != deciding && !place.is_deleted);
-        requests.extend(checked.map(|(place, it)| (*place, Commit { is_check: true, ..it.clone() })));
-        // If the deciding place is down already, the commit must fail before its outcome is in doubt. Otherwise the promises
-        // would stop healthy partitions until that place is back.
-        if !promising.is_empty() {
-            let parts = vec![(id.deciding, CommitPart::default())];
-            requests.insert(deciding, Commit { parts, is_check: true, ..Commit::default() });
+            preparing.iter().filter_map(|participant| self.0.remove_entry(participant)).collect();
+        requests.values_mut().flat_map(|it| &mut it.parts).for_each(|(_, part)| part.prepares_for = Some(id));
+        let checked =
+            self.0.iter().filter(|(participant, _)| **participant != coordinator && !participant.is_deleted);
+        requests
+            .extend(checked.map(|(participant, it)| (*participant, Commit { is_check: true, ..it.clone() })));
+        // If the coordinator's participant is down already, the commit must fail before its outcome is in doubt.
+        // Otherwise the prepared jobs would stop healthy partitions until that participant is back.
+        if !preparing.is_empty() {
+            let parts = vec![(id.coordinator, CommitPart::default())];
+            requests.insert(coordinator, Commit { parts, is_check: true, ..Commit::default() });
         }
         Self(requests)
     }
@@ -359,13 +387,13 @@ impl Places {
     /// Sends all parts at once, and waits for all of them. Returns the first failure.
     async fn send(self, shared: &Shared) -> Result<(), Failure> {
         let mut sent = Vec::new();
-        for (place, part) in self.0 {
+        for (participant, part) in self.0 {
             let Some(queue) = part.first_queue() else {
                 debug_unreachable!("each part of a commit has a queue");
                 continue;
             };
             let (reply_to, response) = ReplyTo::requester();
-            place.send(shared, queue, Box::new(part), reply_to);
+            participant.send(shared, queue, Box::new(part), reply_to);
             sent.push((queue, response));
         }
         let mut result = Ok(());
@@ -381,7 +409,7 @@ impl Places {
 
 enum Failure {
     Refused(CommitRefusal),
-    /// The place of this queue may have executed its part, or may still do so.
+    /// The participant of this queue may have executed its part, or may still do so.
     Unanswered(QueueId),
 }
 
@@ -399,11 +427,11 @@ impl Failure {
     }
 }
 
-/// The messages of a decided transaction, which the deciding queue still sends to other places.
+/// The messages of a decided transaction, which the coordinator still sends to other participants.
 pub(crate) struct Arrival {
-    deciding: TargetQueue,
+    coordinator: TargetQueue,
     token: u64,
-    /// The home of the deciding queue, unless that can end with a connection or a process.
+    /// The home of the coordinator, unless that can end with a connection or a process.
     durable_home: Option<Home>,
 }
 
@@ -416,8 +444,8 @@ impl Arrival {
         cluster: Option<&ClusterState>,
     ) -> bool {
         let arrival = async {
-            while current_topology.snapshot().queue_by_id(self.deciding.id).is_some() {
-                match queues.request(self.deciding, QueueRequest::AwaitCommit(self.token)).wait().await {
+            while current_topology.snapshot().queue_by_id(self.coordinator.id).is_some() {
+                match queues.request(self.coordinator, QueueRequest::AwaitCommit(self.token)).wait().await {
                     QueueResponse::Commit(Ok(())) => return true,
                     QueueResponse::Commit(Err(CommitRefusal::Stopped(_))) => return false,
                     _ => tokio::time::sleep(RETRY_DELAY).await,
@@ -433,7 +461,7 @@ impl Arrival {
     }
 }
 
-impl Place {
+impl Participant {
     fn send(self, shared: &Shared, queue: QueueId, part: Box<Commit>, reply_to: ReplyTo) {
         let Some(mailbox) = self.remote else {
             return shared.transactions.push(TransactionInput::Commit(part, reply_to));

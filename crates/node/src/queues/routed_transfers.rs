@@ -13,7 +13,7 @@
 //! The source would have kept the message, so these undeliverable messages are never dropped either, and the broker
 //! retries them by itself. Only those for exclusive and auto-delete queues expire, because these seldom return.
 //!
-//! Once one target has a message, the copies for the others must be stored somewhere. So the storage account of the vhost
+//! Once one target has a message, the copies for the others must be stored somewhere. So the storage quota of the vhost
 //! is asked before anything is sent, and a message that it refuses stays in its source.
 
 use std::ops::Range;
@@ -59,7 +59,7 @@ impl Arrived {
 enum Added {
     OneTarget,
     SeveralTargets(Copies),
-    /// The account of the vhost has refused the message.
+    /// The quota of the vhost has refused the message.
     Refused,
 }
 
@@ -69,7 +69,7 @@ pub struct RoutedTransfers {
     source: Source,
     /// The size by which the messages will let their vhost grow.
     added_bytes: u64,
-    /// Why the account has refused a message.
+    /// Why the quota has refused a message.
     refusal: Option<RefusalReason>,
     /// The queue for undeliverable messages that the messages come from. Their missing copies return there.
     own_queue: Option<QueueRole>,
@@ -89,12 +89,12 @@ impl RoutedTransfers {
         Self { transfers, messages: Vec::new(), source, added_bytes: 0, refusal: None, own_queue }
     }
 
-    /// Returns the reason and the remedy if the account of the vhost has refused a message.
+    /// Returns the reason and the remedy if the quota of the vhost has refused a message.
     pub fn refusal(&self) -> Option<String> {
         self.refusal.and_then(RefusalReason::remedy).map(str::to_owned)
     }
 
-    /// Asks the account of the vhost whether a message of this size may be sent to these queues.
+    /// Asks the quota of the vhost whether a message of this size may be sent to these queues.
     fn admit(
         &mut self,
         resources: &Resources,
@@ -103,11 +103,11 @@ impl RoutedTransfers {
     ) -> Result<(), RefusalReason> {
         // A message without targets needs no room.
         let Some(first) = queues.first() else { return Ok(()) };
-        let (account, count) = (resources.storage.of(&first.vhost), queues.len() as u64);
+        let (quota, count) = (resources.storage.of(&first.vhost), queues.len() as u64);
         let (copies, room_bytes) = if self.source.rules().storage == Storage::Moved {
-            (count - 1, account.room_for_copies_bytes())
+            (count - 1, quota.room_for_copies_bytes())
         } else {
-            (count, account.room_bytes())
+            (count, quota.room_bytes())
         };
         if copies > 0 && room_bytes <= self.added_bytes {
             return Err(RefusalReason::VhostFull);
@@ -115,7 +115,7 @@ impl RoutedTransfers {
         // The message could add to the waiting ones: as a missing copy, or as a dead letter of its target.
         let is_used_up = |queue: &&Arc<QueueEntry>| {
             (count > 1 || queue.settings.is_at_least_once)
-                && account.is_used_up(queue, account.waiting(Some(&queue.name)))
+                && quota.is_used_up(queue, quota.waiting(Some(&queue.name)))
         };
         if self.source != Source::Relief && queues.iter().any(is_used_up) {
             return Err(RefusalReason::DeadLettersWaiting);

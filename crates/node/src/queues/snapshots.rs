@@ -1,5 +1,5 @@
-//! Reads and writes snapshots of queues in the cold store without blocking tasks. `cluster/snapshots.rs` sends them to
-//! members of a Raft group that are too far behind.
+//! Reads and writes snapshots of queues in the cold store without blocking tasks. `crates/cluster/src/snapshots.rs`
+//! sends them to members of a Raft group that are too far behind.
 //!
 //! Each outgoing snapshot has its own thread, which reads a piece only on request, so the sender controls how
 //! many are in flight. Incoming snapshots are written by the cold store's write thread.
@@ -16,7 +16,7 @@ use warren_platform::thread::JoinHandle;
 use warren_platform::{sometimes, thread};
 use warren_storage::{ColdStore, SnapshotRestore, SnapshotScope, StorageError};
 
-use crate::base::hold::KeptChunks;
+use crate::base::barrier::KeptChunks;
 use crate::queues::cold::{WriteRequest, read_parts};
 
 /// Result of a requested piece.

@@ -109,7 +109,7 @@ impl Transactions {
         let (mut forwards, token, is_check) = (commit.forwards.clone(), commit.token, commit.is_check);
         let mut by_shard = BTreeMap::new();
         for (id, part) in commit.parts.iter().cloned() {
-            // The first queue keeps the messages for other places.
+            // The first queue keeps the messages for other participants.
             let new =
                 || Commit { forwards: std::mem::take(&mut forwards), token, is_check, ..Commit::default() };
             by_shard

@@ -1,4 +1,4 @@
-//! The task that completes the storage accounts of this node, see `base/resources/storage_accounts.rs`.
+//! The task that completes the storage quotas of this node, see `crates/node/src/base/resources/quotas.rs`.
 //!
 //! In each round a node measures the queues that it leads, keeps the result for the other nodes, and asks for theirs. It
 //! does nothing for a vhost that has neither the limit `max-stored-bytes` nor an at-least-once queue.
@@ -23,7 +23,7 @@ use warren_node::base::current_topology::CurrentTopology;
 use warren_node::base::node_requests::Request;
 use warren_node::base::queue_mailboxes::QueueMailboxes;
 use warren_node::base::resources::Resources;
-use warren_node::base::resources::storage_accounts::charged_queue;
+use warren_node::base::resources::quotas::charged_queue;
 use warren_node::base::shared::Shared;
 use warren_node::base::statistics::queues::{ANSWER_TIMEOUT, own_queue_stats, own_stored_bytes};
 use warren_platform::sync::lock;
@@ -114,18 +114,18 @@ struct Queues {
 
 impl Queues {
     fn find(clock: &Clock, current_topology: &CurrentTopology, resources: &Resources) -> Self {
-        let (topology, accounts, mut found) =
+        let (topology, quotas, mut found) =
             (current_topology.snapshot(), &resources.storage, Self::default());
         // A snapshot replaces the topology without the effects of single commands.
-        accounts.set_limits(&topology);
+        quotas.set_limits(&topology);
         for vhost in topology.vhosts() {
-            let account = accounts.of(&vhost);
+            let quota = quotas.of(&vhost);
             match topology.vhost_queue(&vhost, QueueRole::AtLeastOnce) {
                 Some(queue) => found.at_least_once.push(Arc::clone(queue)),
                 // A vhost with this name may have had such a queue.
-                None => account.set_waiting(&Map::default(), clock.steady_ms()),
+                None => quota.set_waiting(&Map::default(), clock.steady_ms()),
             }
-            found.limited_vhosts.extend(account.limit_bytes().map(|_| vhost));
+            found.limited_vhosts.extend(quota.limit_bytes().map(|_| vhost));
         }
         if !found.limited_vhosts.is_empty() {
             found.limited = topology.all_queues();
@@ -136,7 +136,7 @@ impl Queues {
 }
 
 impl Memory {
-    /// Brings the accounts up to date. Returns the time that the measurements of this node have taken.
+    /// Brings the quotas up to date. Returns the time that the measurements of this node have taken.
     async fn round(&mut self, admin: &Admin) -> Duration {
         let (shared, started) = (&admin.shared, Instant::now());
         let queues = Queues::find(&shared.clock, &shared.current_topology, &shared.resources);
@@ -218,7 +218,7 @@ async fn measure(mailboxes: &QueueMailboxes, queues: &[Arc<QueueEntry>]) -> Vec<
     sums.into_iter().map(|((vhost, home), bytes)| (vhost.to_owned(), home, bytes)).collect()
 }
 
-/// Passes the newest count of each at-least-once queue to its account. After an election two nodes may report one.
+/// Passes the newest count of each at-least-once queue to its quota. After an election two nodes may report one.
 fn apply_waiting(
     current_topology: &CurrentTopology,
     resources: &Resources,

@@ -1,4 +1,4 @@
-//! Finalizes an upgrade without a command, as an operator would. `cluster/upgrade.rs` has the rules.
+//! Finalizes an upgrade without a command, as an operator would. `crates/cluster/src/upgrade.rs` has the rules.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -89,8 +89,8 @@ impl AsyncWrite for CountedSocket {
     }
 }
 
-/// The messages of one shovel in the [budget](warren_node::base::resources::large_message_budget) for incomplete messages and open
-/// transactions. All shovels of a vhost count as one user there.
+/// The messages of one shovel in the [budget](warren_node::base::resources::large_message_budget) for incomplete
+/// messages and open transactions. All shovels of a vhost count as one user there.
 pub(super) struct MemoryShare<'a> {
     shared: &'a Shared,
     link: Arc<ClientLink>,

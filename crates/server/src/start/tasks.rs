@@ -73,7 +73,7 @@ impl Node {
         self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
         self.supervise_optional("sampler", self.aside(sampler::run(Arc::clone(&self.admin))));
         self.supervise_optional("findings", self.aside(findings::run(Arc::clone(&self.admin))));
-        self.supervise("storage accounts", self.aside(storage::run(Arc::clone(&self.admin))));
+        self.supervise("storage quotas", self.aside(storage::run(Arc::clone(&self.admin))));
         let (clock, queues) = (self.shared.clock.clone(), Arc::clone(&self.shared.queues));
         self.supervise("clock", clock_monitor::run(clock, queues, self.shared.shutdown.clone()));
     }

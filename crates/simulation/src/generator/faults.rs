@@ -27,7 +27,7 @@ const CLUSTER_FAULTS: [&str; 8] =
 pub(super) const CHECKPOINT_FLUSHED: &str = "a checkpoint is flushed but the log is not released";
 const COLD_STORE_FLUSHED: &str = "the cold store has flushed by itself";
 const DELETION_ASKED: &str = "a queue is asked before its deletion";
-const JOBS_PROMISED: &str = "jobs are promised to a transaction that is not decided";
+const JOBS_PREPARED: &str = "jobs are prepared for a transaction that is not decided";
 const NEW_LEADER_NOTICED: &str = "a node has noticed a change of the leader";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
@@ -37,9 +37,9 @@ const MARKS: [(&str, Option<&str>, &str); 21] = [
     ("moved messages are in both queues", Some("jobs"), "jobs"),
     ("a commit is synced but not applied", Some("tx"), "tx"),
     ("a request waits for the outcome of a commit", Some("tx"), "tx"),
-    ("a decided transaction sends messages to another place", Some("tx"), "tx"),
-    (JOBS_PROMISED, Some("collect"), "collect"),
-    ("a decided transaction has an open promise", Some("collect"), "collect"),
+    ("a decided transaction sends messages to another participant", Some("tx"), "tx"),
+    (JOBS_PREPARED, Some("collect"), "collect"),
+    ("a decided transaction has a prepared participant", Some("collect"), "collect"),
     ("dead letters or due messages leave their queue", Some("dead letters"), "reject"),
     ("dead letters or due messages leave their queue", Some("ttl"), "publish"),
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),
@@ -232,7 +232,7 @@ impl Generator {
     /// The node of a worker is cut off in the middle of a two-phase commit, until the queues give the transaction up. The
     /// jobs that it has acknowledged must come again.
     pub(super) fn abandon_commit(&mut self) -> Vec<Op> {
-        let trap = Op::Trap { mark: JOBS_PROMISED.to_owned(), passes: 0, effect: TrapEffect::Isolate };
+        let trap = Op::Trap { mark: JOBS_PREPARED.to_owned(), passes: 0, effect: TrapEffect::Isolate };
         let end = vec![Op::AwaitTrap, Op::Wait { ms: 12_000 }, Op::Heal, Op::AwaitAnswers];
         [vec![trap], self.request("collect"), end].concat()
     }

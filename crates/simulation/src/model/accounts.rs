@@ -23,7 +23,8 @@ impl Model {
             (Sent::Message(id), true) if self.messages[id].is_half() => self.messages[id].stored = at,
             (Sent::Message(id) | Sent::Commit(id), true) => {
                 self.messages[id].confirmed.get_or_insert_with(now);
-                // docs/reference/queues-and-exchanges.md: "A publish that matches no queue is returned if it is `mandatory`"
+                // docs/reference/queues-and-exchanges.md: "A publish that matches no queue is returned if it is
+                // `mandatory`"
                 if self.messages[id].is_mandatory {
                     let has_queue = !self.first_queues(id).is_empty();
                     self.require(Rule::UnroutableIsReturned, has_queue, || {

@@ -108,7 +108,8 @@ impl Model {
         let is_checked = |message: &super::Message| {
             let waits =
                 matches!(message.spec.to, Target::Exchange(Exchange::Delayed | Exchange::Transactional));
-            // docs/reference/ways-into-a-queue.md: "A message whose first copy the same transaction acknowledges or rejects"
+            // docs/reference/ways-into-a-queue.md: "A message whose first copy the same transaction acknowledges or
+            // rejects"
             let settles =
                 |first| self.commits.iter().any(|it| it.first == Some(first) && !it.settlements.is_empty());
             !waits

@@ -131,7 +131,8 @@ impl Model {
                 && !may_be_there_twice
                 && self.stays_until_acknowledged(*id, queue);
             let (delivered, ..) = message.copies[place].last_timely;
-            // docs/reference/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered again."
+            // docs/reference/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered
+            // again."
             let has_crossed = self.setup.nodes > 1
                 && commit.answered.is_some_and(|answered| delivered <= answered)
                 && self.history.is_disturbed(commit.sent, delivered);

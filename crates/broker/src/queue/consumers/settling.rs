@@ -58,7 +58,7 @@ pub(in crate::queue) fn settle_returned(
     for seq in delivered.filter(|seq| core.states.is_unacked(*seq)) {
         free.remove(seq, seq + 1, drop);
     }
-    kind.settle_unless_promised(core, settlement, BASIC_GET_CONSUMER, free.ranges(), now_ms, effects);
+    kind.settle_unless_prepared(core, settlement, BASIC_GET_CONSUMER, free.ranges(), now_ms, effects);
 }
 
 /// Returns how many of the messages were unacknowledged, like the other settlements.

@@ -17,7 +17,7 @@ use crate::deduplication::Id;
 use crate::maps::{Map, Set};
 use crate::queue::SeqRange;
 use crate::queue::core::Core;
-use crate::queue::incoming::{charges, duplicates, producers};
+use crate::queue::incoming::{duplicates, producers, quota};
 use crate::queue::kinds::waiting::half_messages;
 use crate::queue::kinds::{Kind, TenantShares};
 use crate::queue::store::NameHash;
@@ -36,7 +36,7 @@ pub(in crate::queue) enum Verdict {
     Full,
     /// The tenant of the message has more than its share of the length limit.
     AboveShare,
-    /// The [`crate::queue::Charges`] of the queue leave no room.
+    /// The [`crate::queue::QuotaStatus`] of the queue leaves no room.
     NoRoom,
 }
 
@@ -80,7 +80,7 @@ pub(in crate::queue) struct Gate<'q> {
     /// The number and body size of the messages that count towards the limits; `None` if no limit applies.
     usage: Option<(u64, u64)>,
     shares: Option<TenantShares<'q>>,
-    /// See [`crate::queue::Charges::room_bytes`].
+    /// See [`crate::queue::QuotaStatus::room_bytes`].
     room_bytes: u64,
     /// The number of further producers that the queue can take.
     producer_room: u64,
@@ -93,7 +93,7 @@ pub(in crate::queue) fn has_checks(core: &Core, source: Source) -> bool {
     core.options.drops_duplicates()
         || core.options.role == QueueRole::Retained
         || may_refuse(core, source)
-        || core.states.limits().charges().is_some()
+        || core.states.limits().quota().is_some()
 }
 
 /// Whether a length limit can refuse messages of this source.
@@ -122,7 +122,7 @@ pub(in crate::queue) fn gate<'q>(
     let usage = may_refuse(core, source).then(|| match may_reject {
         true => {
             let ((count, bytes), charged) =
-                (core.states.usage_with_reservations(), charges::charged_dead_letters(core));
+                (core.states.usage_with_reservations(), quota::charged_dead_letters(core));
             (count.saturating_add(charged.messages), bytes.saturating_add(charged.bytes))
         }
         // With `drop-head` an estimate that is too low would lose messages. So the queue counts as full while some
@@ -144,7 +144,7 @@ pub(in crate::queue) fn gate<'q>(
         settled,
         usage,
         shares,
-        room_bytes: charges::room_bytes(core),
+        room_bytes: quota::room_bytes(core),
         producer_room,
         claims: Claims::default(),
     }

@@ -14,7 +14,8 @@ pub(in crate::queue) fn id_bytes(core: &Core) -> usize {
     if core.states.store.has_tables() { core.states.store.tables().ids().memory_bytes() } else { 0 }
 }
 
-/// Returns the limit for the command `ForgetIds` that removes the oldest IDs whose time is over, or `None` if there are none.
+/// Returns the limit for the command `ForgetIds` that removes the oldest IDs whose time is over, or `None` if there are
+/// none.
 pub(in crate::queue) fn unexpired_id_bytes(core: &Core, now_ms: u64) -> Option<usize> {
     let bytes = Some(id_bytes(core)).filter(|bytes| *bytes > 0)?;
     Some(core.states.store.tables().ids().unexpired_bytes(now_ms)).filter(|unexpired| *unexpired < bytes)

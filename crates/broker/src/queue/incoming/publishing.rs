@@ -5,7 +5,7 @@ use super::priorities::split_by_priority;
 use crate::batch::Batch;
 use crate::exit::Exit;
 use crate::queue::core::Core;
-use crate::queue::incoming::{admission, charges, duplicates, producers};
+use crate::queue::incoming::{admission, duplicates, producers, quota};
 use crate::queue::kinds::waiting::half_messages;
 use crate::queue::kinds::{Kind, retained, waiting};
 use crate::queue::ranks::LaneUse;
@@ -86,7 +86,7 @@ fn admit_runs(
         producers::note_sequences(core, &changes, run.publisher, now_ms, effects);
         match verdict {
             Verdict::Accepted => {
-                charges::use_room(core, run.records.len());
+                quota::use_room(core, run.records.len());
                 enqueue(core, kind, run, now_ms, effects);
             }
             Verdict::RepeatedNumber | Verdict::RepeatedId => drop_duplicates(core, count.into(), effects),

@@ -41,7 +41,7 @@ impl Kind {
         } else {
             core.consumers.add(spec);
         }
-        core.consumers.recover_unacked(id, promised_by(core, id));
+        core.consumers.recover_unacked(id, prepared_by(core, id));
     }
 
     #[inline(never)]
@@ -114,12 +114,12 @@ impl Kind {
     /// Whether the messages of a settlement still belong to its channel.
     ///
     /// After a change of the leader or a broken link, two workers can have the same job. If both could commit, the job
-    /// would have two results, so a message must still be unacknowledged, and not promised to another transaction.
+    /// would have two results, so a message must still be unacknowledged, and not prepared for another transaction.
     fn may_settle(&self, core: &Core, settlement: &CommitSettlement) -> bool {
         let mut seqs =
             settlement.ranges.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
         let is_free =
-            settlement.consumer.is_some_and(|id| split_promised(core, id, &settlement.ranges).is_none());
+            settlement.consumer.is_some_and(|id| split_prepared(core, id, &settlement.ranges).is_none());
         match self.stream() {
             Some(stream) => !settlement.is_named || is_free && stream.holds(&core.states, settlement),
             None => is_free && seqs.all(|seq| core.states.is_unacked(seq)),
@@ -149,9 +149,9 @@ impl Kind {
         changes
     }
 
-    /// Settles deliveries outside a transaction. Promised ones only stop counting towards the prefetch of this consumer.
+    /// Settles deliveries outside a transaction. Prepared ones only stop counting towards the prefetch of this consumer.
     #[inline(always)]
-    pub(in crate::queue) fn settle_unless_promised(
+    pub(in crate::queue) fn settle_unless_prepared(
         &mut self,
         core: &mut Core,
         settlement: Settlement,
@@ -161,7 +161,7 @@ impl Kind {
         effects: &mut Vec<Effect>,
     ) {
         if core.states.store.has_tables()
-            && let Some((count, others)) = split_promised(core, id, &ranges)
+            && let Some((count, others)) = split_prepared(core, id, &ranges)
         {
             // A stream has not counted them for this consumer a second time.
             core.consumers.release(id, if core.options.is_stream() { 0 } else { count });
@@ -170,9 +170,11 @@ impl Kind {
         self.settle(core, settlement, id, &ranges, now_ms, effects);
     }
 
-    /// Makes the promised messages unacknowledged again, after a restart or a change of the leader.
-    fn restore_promises(&mut self, core: &mut Core) {
-        for CommitSettlement { consumer, ranges, .. } in promised(core).cloned().collect::<Vec<_>>() {
+    /// Makes the prepared messages unacknowledged again, after a restart or a change of the leader.
+    fn restore_prepared(&mut self, core: &mut Core) {
+        for CommitSettlement { consumer, ranges, .. } in
+            prepared_settlements(core).cloned().collect::<Vec<_>>()
+        {
             let seqs = ranges.iter().flat_map(|(first, count)| *first..first.saturating_add(*count));
             let mut existing = SeqSet::default();
             existing.extend(seqs.filter(|seq| core.options.is_stream() || core.contains(*seq)));
@@ -184,12 +186,12 @@ impl Kind {
 
     /// Gives a new leader the holders that its tables know.
     pub(in crate::queue) fn restore_holders(&mut self, core: &mut Core, now_ms: u64) {
-        // Promises come between the readers and the election, which removes a reader without unacknowledged messages. Its
-        // promised jobs would then go to the next consumer.
+        // Prepared settlements come between the readers and the election, which removes a reader without unacknowledged
+        // messages. Its prepared jobs would then go to the next consumer.
         if let Some(stream) = self.stream_mut() {
             stream.restore_readers(&core.states);
         }
-        self.restore_promises(core);
+        self.restore_prepared(core);
         self.elect_readers(core, now_ms);
     }
 
@@ -239,33 +241,37 @@ fn first_rival(core: &Core) -> Option<ConsumerId> {
     core.consumers.specs().find(is_rival).map(|spec| spec.id)
 }
 
-/// Returns the promised settlements, except those of unnamed stream consumers, whose deliveries end with the consumer.
-fn promised(core: &Core) -> impl Iterator<Item = &CommitSettlement> {
-    let all = core.states.store.tables().promises().values().flat_map(|promise| &promise.settlements);
+/// Returns the prepared settlements, except those of unnamed stream consumers, whose deliveries end with the consumer.
+fn prepared_settlements(core: &Core) -> impl Iterator<Item = &CommitSettlement> {
+    let all = core.states.store.tables().prepared().values().flat_map(|prepared| &prepared.settlements);
     all.filter(|it| it.is_named || !core.options.is_stream())
 }
 
-/// Returns the number of a consumer's deliveries that are promised. They still occupy its prefetch.
-pub(in crate::queue) fn promised_by(core: &Core, id: ConsumerId) -> u64 {
-    promised(core).filter(|it| it.consumer == Some(id)).flat_map(|it| &it.ranges).map(|range| range.1).sum()
+/// Returns the number of a consumer's deliveries that are prepared. They still occupy its prefetch.
+pub(in crate::queue) fn prepared_by(core: &Core, id: ConsumerId) -> u64 {
+    prepared_settlements(core)
+        .filter(|it| it.consumer == Some(id))
+        .flat_map(|it| &it.ranges)
+        .map(|range| range.1)
+        .sum()
 }
 
-/// If some of these deliveries are promised, returns their number and the others.
+/// If some of these deliveries are prepared, returns their number and the others.
 ///
 /// A worker that has lost a job with its link may still report it to the next leader, and then return or commit it.
-/// Either would give a promised job a second result.
+/// Either would give a prepared job a second result.
 #[inline]
-pub(in crate::queue) fn split_promised(
+pub(in crate::queue) fn split_prepared(
     core: &Core,
     id: ConsumerId,
     ranges: &[SeqRange],
 ) -> Option<(u64, Vec<SeqRange>)> {
-    if !core.states.store.has_tables() || promised(core).next().is_none() {
+    if !core.states.store.has_tables() || prepared_settlements(core).next().is_none() {
         return None;
     }
     let mut others = SeqSet::from(ranges.to_vec());
     // Each consumer of a stream gets every message.
-    let rivals = promised(core).filter(|it| !core.options.is_stream() || it.consumer == Some(id));
+    let rivals = prepared_settlements(core).filter(|it| !core.options.is_stream() || it.consumer == Some(id));
     let count = rivals.map(|it| others.remove_ranges(&it.ranges, drop)).sum();
     (count > 0).then(|| (count, others.ranges()))
 }

@@ -30,12 +30,12 @@ use crate::queue::deletion::grace_period;
 use crate::queue::incoming::{duplicates, producers};
 use crate::queue::kinds::waiting::half_messages;
 use crate::queue::migration;
-use crate::queue::transactions::{commits, promises};
+use crate::queue::transactions::{commits, prepared};
 use crate::role::QueueRole;
 use crate::trace::Event;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
-use keyed::{Groups, KeyedDelivery, Tenants, is_stalled};
+use keyed::{KeyedDelivery, MessageGroups, Tenants, is_stalled};
 pub use retained::{RetainedMessage, RetainedPage};
 use stream::Stream;
 pub use stream::{OffsetInfo, StreamStats};
@@ -73,7 +73,7 @@ impl Kind {
         if let Self::Stream(stream) = self { Some(stream) } else { None }
     }
 
-    pub(super) fn groups(&self) -> Option<&Groups> {
+    pub(super) fn groups(&self) -> Option<&MessageGroups> {
         self.keyed()?.groups()
     }
 
@@ -210,7 +210,7 @@ impl Kind {
         if let Some(tenants) = self.tenants_mut() {
             tenants.limits.log(&mut core.states.store);
         }
-        promises::ask_about_promises(core, now_ms, effects);
+        prepared::ask_for_outcomes(core, now_ms, effects);
         duplicates::forget_ids(core, usize::MAX);
         grace_period::check(core, now_ms);
     }
@@ -232,7 +232,7 @@ impl Kind {
         stream_ms
             .into_iter()
             .chain(self.next_token_ms(core))
-            .chain(promises::next_question_ms(core))
+            .chain(prepared::next_question_ms(core))
             .chain(core.consumers.grace_ends_at_ms)
             .chain(core.producers.as_ref().and_then(|watch| watch.due_at_ms()))
             .min()

@@ -35,7 +35,7 @@ pub(in crate::queue) fn image(core: &Core, kind: &Kind) -> QueueImage {
     let (store, tables) = (&core.states.store, core.states.store.tables());
     let is_committing = commits::has_reservations(core)
         || commits::pending_commits(core) > 0
-        || !tables.promises().is_empty();
+        || !tables.prepared().is_empty();
     let has_claims = core.counts().dead_lettering > core.dead_letter_count();
     let transfer = (core.awaits_targets() || has_claims).then_some(Unfinished::Transfer);
     let segments = store.segments().filter(|segment| segment.alive() > 0 && !tables.is_closed());

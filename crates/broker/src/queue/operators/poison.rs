@@ -29,9 +29,9 @@ pub(in crate::queue) fn claim(core: &mut Core, seqs: &[u64]) -> Vec<u64> {
     let is_circling = |seq: &u64| states.is_unacked(*seq) || states.retries().contains(*seq);
     let poison = seqs.iter().copied().filter(is_circling);
     let poison = poison.filter(|seq| states.store.requeues(*seq) >= POISON_REQUEUES_MIN);
-    // A worker has finished a promised message, and a moved copy would get a second result.
+    // A worker has finished a prepared message, and a moved copy would get a second result.
     let poison: Vec<_> = poison
-        .filter(|seq| holders::split_promised(core, BASIC_GET_CONSUMER, &[(*seq, 1)]).is_none())
+        .filter(|seq| holders::split_prepared(core, BASIC_GET_CONSUMER, &[(*seq, 1)]).is_none())
         .collect();
     poison.into_iter().filter(|seq| core.poison.get_or_insert_default().claimed.insert(*seq)).collect()
 }

@@ -11,7 +11,7 @@ use crate::batch::{self, Batch};
 use crate::exit::Exit;
 use crate::queue::command::MESSAGES_PER_STEP;
 use crate::queue::store::{Change, Segment, SegmentPosition};
-use crate::queue::{Charges, DeliveryEntry, Effect, Options};
+use crate::queue::{DeliveryEntry, Effect, Options, QuotaStatus};
 
 /// Limits of a queue and its usage.
 #[derive(Debug)]
@@ -24,18 +24,12 @@ pub(in crate::queue) struct Limits {
     /// Total body size of ready messages. Tracked only with a limit of bytes.
     pub(super) ready_bytes: u64,
     /// Boxed, because most queues never have any.
-    charges: Option<Box<Charges>>,
+    quota: Option<Box<QuotaStatus>>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            length: u64::MAX,
-            bytes: u64::MAX,
-            overflow: Overflow::DropHead,
-            ready_bytes: 0,
-            charges: None,
-        }
+        Self { length: u64::MAX, bytes: u64::MAX, overflow: Overflow::DropHead, ready_bytes: 0, quota: None }
     }
 }
 
@@ -46,13 +40,13 @@ impl Limits {
             bytes: options.settings.max_length_bytes.unwrap_or(u64::MAX),
             overflow: options.settings.overflow,
             ready_bytes: 0,
-            charges: None,
+            quota: None,
         }
     }
 
     #[inline]
-    pub(in crate::queue) fn charges(&self) -> Option<&Charges> {
-        self.charges.as_deref()
+    pub(in crate::queue) fn quota(&self) -> Option<&QuotaStatus> {
+        self.quota.as_deref()
     }
 
     #[inline]
@@ -88,8 +82,8 @@ impl Limits {
 }
 
 impl MessageStates {
-    pub(in crate::queue) fn charges_mut(&mut self) -> &mut Option<Box<Charges>> {
-        &mut self.limits.charges
+    pub(in crate::queue) fn quota_mut(&mut self) -> &mut Option<Box<QuotaStatus>> {
+        &mut self.limits.quota
     }
 
     /// Sets the limits of a new or recovering queue.

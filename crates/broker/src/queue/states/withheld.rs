@@ -107,7 +107,7 @@ impl MessageStates {
             // A claim ends with its leader, or when the message is settled.
             let Some(Claim { was_delivered, undoes_release }) = self.claims.remove(&seq) else { continue };
             if undoes_release {
-                self.store.record(&Change::Retain(seq));
+                self.store.record(&Change::UndoRelease(seq));
             }
             self.count_body(seq, true);
             self.release_withheld(seq, was_delivered, effects);

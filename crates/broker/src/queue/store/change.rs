@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::names::NameHash;
-use super::{CommitKey, Forward, Layout, Promise, Retained, SeqRange, Store, StoredOffset, StoredReader};
+use super::{CommitKey, Forward, Layout, Prepared, Retained, SeqRange, Store, StoredOffset, StoredReader};
 use crate::arguments::Rate;
 use crate::batch::Batch;
 use crate::codec;
@@ -86,7 +86,7 @@ pub(crate) enum Change {
     /// A commit, or any consumer of a replicated queue, has given up this message. It stays until it has been dead-lettered or
     /// dropped. Without this change a failure in between would deliver it again, even if the commit's publishes are stored.
     Rejected(u64),
-    /// Keeps messages of a commit for a queue in another place. They are in the record that decides the commit, so no
+    /// Keeps messages of a commit for a queue of another participant. They are in the record that decides the commit, so no
     /// failure can leave its settlements without them.
     Forward(Box<Forward>),
     /// The target has stored the messages of the commit with this number.
@@ -105,12 +105,12 @@ pub(crate) enum Change {
     Reader { name: String, consumer: Option<ConsumerId>, delivered_below: u64 },
     /// The active consumer of a name needs these offsets no more, so the next leader does not repeat them.
     Passed(String, Vec<SeqRange>),
-    /// Makes or ends the promise to the transaction with this token.
-    Promise(u64, Option<Box<Promise>>),
-    /// Another place has learned that the transaction with this token has failed, so it must never succeed.
+    /// Prepares settlements for the transaction with this token, or with `None` forgets them.
+    Prepare(u64, Option<Box<Prepared>>),
+    /// Another participant has learned that the transaction with this token has failed, so it must never succeed.
     Abandon(u64),
     /// Takes back the [`Self::Release`] of a delayed message that a job could not move.
-    Retain(u64),
+    UndoRelease(u64),
     /// Sets or deletes the retained message of a routing key.
     SetRetained(String, Option<Box<Retained>>),
     /// Deletes the retained messages that have expired at this time.
@@ -145,7 +145,7 @@ impl Changes {
         self.list.iter().filter_map(Change::appended)
     }
 
-    /// Returns the records of the messages that a commit keeps for queues in other places.
+    /// Returns the records of the messages that a commit keeps for queues of other participants.
     pub fn forwarded(&self) -> impl Iterator<Item = (QueueId, &bytes::Bytes)> {
         self.list.iter().filter_map(|change| match change {
             Change::Forward(forward) => Some((forward.target, &forward.records)),
@@ -323,11 +323,11 @@ impl Store {
                     .into_iter()
                     .for_each(|it| it.passed.insert_ranges(ranges));
             }
-            Change::Promise(token, promise) => {
-                set(&mut self.tables_mut().promises, token, promise.as_deref().cloned());
+            Change::Prepare(token, prepared) => {
+                set(&mut self.tables_mut().prepared, token, prepared.as_deref().cloned());
             }
             Change::Abandon(token) => self.tables_mut().abandon(*token),
-            Change::Retain(seq) => self.tables_mut().retain(*seq),
+            Change::UndoRelease(seq) => self.tables_mut().undo_release(*seq),
             Change::SetRetained(key, message) => self.tables_mut().retained.set(key, message.as_deref()),
             Change::ExpireRetained(at_ms) => self.tables_mut().retained.remove_expired(*at_ms),
             Change::DeliveredBelow(mark) => self.high_water_marks_mut().raise(*mark),
@@ -392,7 +392,7 @@ pub(super) fn examples() -> Vec<Change> {
             target: QueueId(23),
             name: ObjectName::queue("q"),
             token: 24,
-            has_promise: true,
+            is_prepared: true,
             records: vec![25].into(),
         })),
         Change::Forwarded(26, QueueId(27)),
@@ -402,9 +402,9 @@ pub(super) fn examples() -> Vec<Change> {
         Change::Tokens(BucketKey::Tenant(37), Some((rate, Bucket::full(rate, 38)))),
         Change::Reader { name: "name".to_owned(), consumer: Some(39), delivered_below: 40 },
         Change::Passed("name".to_owned(), vec![(41, 2)]),
-        Change::Promise(42, Some(Box::new(Promise { deciding: QueueId(43), settlements, since_ms: 44 }))),
+        Change::Prepare(42, Some(Box::new(Prepared { coordinator: QueueId(43), settlements, since_ms: 44 }))),
         Change::Abandon(45),
-        Change::Retain(46),
+        Change::UndoRelease(46),
         Change::SetRetained("a.b".to_owned(), Some(Box::new(retained))),
         Change::ExpireRetained(50),
         Change::DeliveredBelow(51),

@@ -77,7 +77,7 @@ pub(super) use segment::{
     to_usize,
 };
 pub use tables::CommitKey;
-pub(super) use tables::{Forward, Layout, Promise, StoredOffset, StoredReader, Tables};
+pub(super) use tables::{Forward, Layout, Prepared, StoredOffset, StoredReader, Tables};
 
 use crate::batch;
 use crate::debug_unreachable;

@@ -61,12 +61,12 @@ pub(crate) struct StoredReader {
     pub(crate) passed: SeqSet,
 }
 
-/// Settlements that wait for the decision of another place; see the module `promises`.
+/// Settlements that wait for the decision of another participant; see the module `prepared`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Promise {
-    pub(crate) deciding: QueueId,
+pub(crate) struct Prepared {
+    pub(crate) coordinator: QueueId,
     pub(crate) settlements: Vec<CommitSettlement>,
-    /// When the promise was made, or the deciding queue was last asked about it.
+    /// When they were prepared, or the coordinator was last asked about it.
     pub(crate) since_ms: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct CommitKey {
     pub completed_below: u64,
 }
 
-/// All that a decided transaction still has to do in one queue of another place.
+/// All that a decided transaction still has to do in one queue of another participant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Forward {
     /// See [`CommitKey::number`].
@@ -94,8 +94,8 @@ pub(crate) struct Forward {
     pub(crate) name: ObjectName,
     /// The number by which the client's node asks whether the commit is complete.
     pub(crate) token: u64,
-    /// The target has made a promise to the transaction, and learns the outcome before it gets any messages.
-    pub(crate) has_promise: bool,
+    /// The target has prepared settlements for the transaction, and learns the outcome before it gets any messages.
+    pub(crate) is_prepared: bool,
     #[serde(with = "codec::bytes")]
     pub(crate) records: Bytes,
 }
@@ -128,7 +128,7 @@ pub(crate) struct Tables {
     pub(super) buckets: BTreeMap<BucketKey, (Rate, Bucket)>,
     pub(super) readers: BTreeMap<String, StoredReader>,
     /// By the token of the transaction.
-    pub(super) promises: BTreeMap<u64, Promise>,
+    pub(super) prepared: BTreeMap<u64, Prepared>,
     /// The tokens of transactions that this queue must refuse to decide, the oldest first.
     abandoned: VecDeque<u64>,
     pub(super) retained: RetainedTable,
@@ -163,8 +163,8 @@ impl Tables {
         &self.readers
     }
 
-    pub(crate) fn promises(&self) -> &BTreeMap<u64, Promise> {
-        &self.promises
+    pub(crate) fn prepared(&self) -> &BTreeMap<u64, Prepared> {
+        &self.prepared
     }
 
     pub(crate) fn retained(&self) -> &RetainedTable {
@@ -245,7 +245,7 @@ impl Tables {
         self.release_numbers.insert(number);
     }
 
-    pub(super) fn retain(&mut self, seq: u64) {
+    pub(super) fn undo_release(&mut self, seq: u64) {
         if let Some(number) = self.released.remove(&seq) {
             self.release_numbers.remove(&number);
         }

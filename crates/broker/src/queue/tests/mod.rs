@@ -8,7 +8,6 @@
 //! - `features`: streams, groups, tenants, producer sequences, named messages, and all of them together
 
 mod browse;
-mod charges;
 mod checks;
 mod cold;
 mod compaction;
@@ -25,6 +24,7 @@ mod migration;
 mod model;
 mod priorities;
 mod queue_lifetime;
+mod quota;
 mod read_ahead;
 mod reconfigure;
 mod recovery;

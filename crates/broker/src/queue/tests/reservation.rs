@@ -78,7 +78,7 @@ impl TestQueue {
         let was_at_rest = !self.queue.core.is_enforcing_limits && !self.queue.core.has_overdue_messages;
         let (batch, mut effects) = (Batch::parse(records).unwrap(), Vec::new());
         let before = self.queue.core.states.store.reserved_changes().count();
-        let part = CommitPart { batch, settlements: Vec::new(), promised_to: None };
+        let part = CommitPart { batch, settlements: Vec::new(), prepares_for: None };
         let reserved = self.queue.reserve(part, Forwards::default(), self.now_ms, &mut effects).ok();
         let appended =
             self.queue.core.states.store.reserved_changes().skip(before).filter_map(|it| it.appended());

@@ -1,9 +1,10 @@
 //! A queue's part of a `tx.commit`. It is decided first, then logged, and only then takes effect.
 //!
-//! [`Queue::reserve`](crate::queue::Queue::reserve) makes all checks, and turns the part into changes: the new messages with their numbers, IDs and
-//! sequence numbers, the settlements, and the offsets of streams. The caller logs the changes of all queues in one
-//! record, and then sends [`crate::queue::QueueCommand::Commit`], which applies exactly these. A restart applies the same
-//! record, so it has nothing to check again, and cannot find a message without its ID.
+//! [`Queue::reserve`](crate::queue::Queue::reserve) makes all checks, and turns the part into changes: the new messages
+//! with their numbers, IDs and sequence numbers, the settlements, and the offsets of streams. The caller logs the
+//! changes of all queues in one record, and then sends [`crate::queue::QueueCommand::Commit`], which applies exactly
+//! these. A restart applies the same record, so it has nothing to check again, and cannot find a message without its
+//! ID.
 //!
 //! Between the two steps the messages are in no queue, so they cannot be delivered, expire or be stored. They count
 //! towards the limits, and their IDs and numbers are claimed, see [`Queue::must_wait`](crate::queue::Queue::must_wait).
@@ -20,7 +21,7 @@ use crate::queue::incoming::producers::TOO_MANY_PRODUCERS;
 use crate::queue::incoming::{admission, producers, publishing};
 use crate::queue::kinds::Kind;
 use crate::queue::kinds::stream::commands;
-use crate::queue::store::{Change, Forward, LARGE_SEGMENT_BYTES, Promise, SEGMENT_BYTES_MAX};
+use crate::queue::store::{Change, Forward, LARGE_SEGMENT_BYTES, Prepared, SEGMENT_BYTES_MAX};
 use crate::queue::{Changes, CommitKey, CommitSettlement, DeathReason, Effect, TransactionId, expiry, kinds};
 use crate::role::QueueRole;
 use crate::source::Source;
@@ -38,11 +39,11 @@ pub struct CommitPart {
     #[serde(skip)]
     pub batch: Batch,
     pub settlements: Vec<CommitSettlement>,
-    /// Present if another place decides. The queue then only checks the messages, and promises the settlements.
-    pub promised_to: Option<TransactionId>,
+    /// Present if another participant decides. The queue then only checks the messages, and prepares the settlements.
+    pub prepares_for: Option<TransactionId>,
 }
 
-/// The parts of a transaction for queues in other places, which the deciding queue sends on.
+/// The parts of a transaction for queues of other participants, which the coordinator sends on.
 #[derive(Clone, Debug, Default)]
 pub struct Forwards {
     /// See [`Queue::is_forwarding`](crate::queue::Queue::is_forwarding).
@@ -55,9 +56,9 @@ pub struct ForwardedPart {
     pub target: QueueId,
     /// The messages are kept under this name if the target is deleted before they arrive.
     pub name: ObjectName,
-    /// The target has promised settlements, and waits for the outcome.
-    pub has_promise: bool,
-    /// May be empty if there is a promise. The encoding between nodes adds the messages without a copy.
+    /// The target has prepared settlements, and waits for the outcome.
+    pub is_prepared: bool,
+    /// May be empty if the target has prepared settlements. The encoding between nodes adds the messages without a copy.
     #[serde(skip)]
     pub batch: Batch,
 }
@@ -119,7 +120,7 @@ pub(in crate::queue) fn reserve(
 ) -> Result<Reserved, PartRefusal> {
     let (mut part, token) =
         (CommitPart { batch: kinds::adapt_batch(core, part.batch), ..part }, forwards.token);
-    if forwards.parts.iter().any(|it| it.has_promise) && core.states.store.tables().is_abandoned(token) {
+    if forwards.parts.iter().any(|it| it.is_prepared) && core.states.store.tables().is_abandoned(token) {
         return Err(PartRefusal::Rule(ABANDONED.to_owned()));
     }
     let (verdicts, claims) = judge_part(core, kind, &part, now_ms)?;
@@ -127,21 +128,21 @@ pub(in crate::queue) fn reserve(
         commands::skip_restored_offsets(core, now_ms);
     }
     let mut changes = Vec::new();
-    if let Some(TransactionId { deciding, token }) = part.promised_to {
+    if let Some(TransactionId { coordinator, token }) = part.prepares_for {
         let settlements = std::mem::take(&mut part).settlements;
-        let promise = Box::new(Promise { deciding, settlements, since_ms: now_ms });
-        changes.extend((!promise.settlements.is_empty()).then_some(Change::Promise(token, Some(promise))));
+        let prepared = Box::new(Prepared { coordinator, settlements, since_ms: now_ms });
+        changes.extend((!prepared.settlements.is_empty()).then_some(Change::Prepare(token, Some(prepared))));
     } else {
         changes = kind.settlement_changes(&part.settlements, now_ms);
         add_publish_changes(core, kind, &part.batch, &verdicts, now_ms, &mut changes);
     }
     let number = core.states.store.issue_stamp();
-    let forward = |ForwardedPart { target, name, has_promise, batch }| Forward {
+    let forward = |ForwardedPart { target, name, is_prepared, batch }| Forward {
         number,
         target,
         name,
         token,
-        has_promise,
+        is_prepared,
         records: batch.records,
     };
     changes.extend(forwards.parts.into_iter().map(forward).map(Box::new).map(Change::Forward));
@@ -274,7 +275,7 @@ fn take_commit(core: &mut Core, number: u64) -> Option<PendingCommit> {
 
 fn send_forwards(core: &Core, is_sent: impl Fn(&Forward) -> bool, effects: &mut Vec<Effect>) {
     let forwards = core.states.store.tables().forwards().filter(|it| is_sent(it));
-    effects.extend(forwards.map(|it| match it.has_promise {
+    effects.extend(forwards.map(|it| match it.is_prepared {
         true => Effect::SendOutcome { target: it.target, token: it.token },
         false => forward_messages(core, it),
     }));

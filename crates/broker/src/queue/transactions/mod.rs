@@ -1,7 +1,7 @@
 //! A queue's part in a `tx.commit`.
 //!
 //! - `commits`: reserves and applies its messages and settlements
-//! - `promises`: settlements that another place decides
+//! - `prepared`: settlements that another participant decides
 
 pub(super) mod commits;
-pub(super) mod promises;
+pub(super) mod prepared;

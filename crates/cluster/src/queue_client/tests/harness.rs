@@ -311,7 +311,7 @@ fn unsupported_requests_are_answered() {
 fn commit(test: &TestClient) -> PendingResponse {
     let settlement =
         CommitSettlement { consumer: Some(8), kind: Settlement::Ack, ranges: vec![(5, 1)], is_named: false };
-    let part = CommitPart { batch: batch(0..2, true), settlements: vec![settlement], promised_to: None };
+    let part = CommitPart { batch: batch(0..2, true), settlements: vec![settlement], prepares_for: None };
     let commit = Commit { parts: vec![(QUEUE, part)], ..Commit::default() };
     let (reply_to, response) = ReplyTo::requester();
     test.request(ShardInput::Request(QUEUE, QueueRequest::Commit(Box::new(commit)), reply_to));

@@ -163,7 +163,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
                     CommitPart {
                         batch: batch(bodies),
                         settlements: settlements.clone(),
-                        promised_to: consumer.map(|token| TransactionId { deciding: queue, token }),
+                        prepares_for: consumer.map(|token| TransactionId { coordinator: queue, token }),
                     },
                 )
             };
@@ -173,7 +173,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
                 .map(|bodies| ForwardedPart {
                     target: queue,
                     name: ObjectName::queue("q"),
-                    has_promise: false,
+                    is_prepared: false,
                     batch: batch(bodies),
                 })
                 .collect();
@@ -203,7 +203,7 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         Just(QueueRequest::Counts),
         Just(QueueRequest::MessageBytes),
         Just(QueueRequest::AwaitCounts(Goal::CommitsArrived(7))),
-        Just(QueueRequest::EndPromise { token: 9, is_committed: true }),
+        Just(QueueRequest::ResolvePrepared { token: 9, is_committed: true }),
         Just(QueueRequest::Abandon(9)),
         Just(QueueRequest::ReadRetained(Box::new(RetainedQuery {
             filter: "a.#".to_owned(),

@@ -1,4 +1,4 @@
-//! A node's knowledge of its cluster. The tasks in `node/cluster` and `node/metadata` keep it up to date.
+//! A node's knowledge of its cluster. The tasks in `warren_cluster` keep it up to date.
 //!
 //! - `members`: the nodes
 //! - `placement`: zones, and the number of replicas that they allow

@@ -9,7 +9,7 @@ use warren_protocol::reply_code::ReplyCode;
 use super::QueueMailboxes;
 use crate::base::clock::Clock;
 use crate::base::cluster::node_name;
-use crate::base::patience::Patience;
+use crate::base::retry_deadline::RetryDeadline;
 use crate::base::shutdown::shutdown_error;
 
 /// Returns the error for a queue that has stopped. RabbitMQ has the same code for a queue that has crashed.
@@ -55,7 +55,7 @@ impl QueueMailboxes {
     /// Like [`Self::unavailable_error`], for a queue that may no longer exist, and a request that cannot be repeated.
     /// Waits until the home node has returned or is declared down.
     pub(crate) async fn unavailable_error_for(&self, clock: &Clock, queue: QueueId) -> AmqpError {
-        let mut patience = Patience::default();
+        let mut deadline = RetryDeadline::default();
         loop {
             let entry = self.current_topology.snapshot().queue_by_id(queue).cloned();
             let Some(entry) = entry else {
@@ -67,7 +67,7 @@ impl QueueMailboxes {
             if error.is_temporary && self.counts(&entry).await.is_ok() {
                 return error;
             }
-            if let Err(error) = patience.pause(clock, &self.shutdown, error).await {
+            if let Err(error) = deadline.pause(clock, &self.shutdown, error).await {
                 return error;
             }
         }

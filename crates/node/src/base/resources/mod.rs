@@ -8,7 +8,7 @@
 //! - `missing_majorities`: the majorities for which publishers wait
 //! - `message_budget`: memory for the messages in queues
 //! - `large_message_budget`: memory for incomplete messages
-//! - `storage_accounts`: the storage that each vhost and queue is charged for
+//! - `quotas`: the storage that each vhost and queue is charged for
 //! - `machine`: the limits of the machine
 
 pub(crate) mod alarm_budget;
@@ -18,9 +18,9 @@ pub mod large_message_budget;
 pub mod machine;
 pub mod message_budget;
 pub mod missing_majorities;
+pub mod quotas;
 pub mod resource_alarm;
 pub(crate) mod resumption;
-pub mod storage_accounts;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -34,9 +34,9 @@ use alarm_budget::AlarmBudget;
 use disk_budget::DiskBudget;
 use large_message_budget::LargeMessageBudget;
 use message_budget::MessageBudget;
+use quotas::Quotas;
 use resource_alarm::ResourceAlarms;
 use resumption::Resumption;
-use storage_accounts::StorageAccounts;
 
 /// Default memory limit in percent of the machine's memory, as in RabbitMQ 4.
 const MEMORY_LIMIT_PERCENT: u64 = 60;
@@ -64,7 +64,7 @@ pub struct Resources {
     /// Memory for message IDs in the queues of all shards and groups.
     pub(crate) message_id_bytes: Arc<AtomicUsize>,
     pub(crate) full_queues: FullQueues,
-    pub storage: StorageAccounts,
+    pub storage: Quotas,
     /// Raised after each check of the resource monitor.
     pub checked: Signal,
     /// Memory of the machine or container, if it is known.
@@ -86,7 +86,7 @@ impl Resources {
             output_budget: LargeMessageBudget::new(usize::MAX),
             message_id_bytes: Arc::default(),
             full_queues: FullQueues::default(),
-            storage: StorageAccounts::default(),
+            storage: Quotas::default(),
             checked: Signal::default(),
             machine_bytes: machine::memory_bytes(),
             disk_bytes: machine::disk_bytes(&config.node.data_dir),

@@ -1,5 +1,5 @@
-//! Repeats or delays requests while a passing state of the cluster would make them fail. `base/patience.rs` lists these
-//! states. The connection handles nothing else in the meantime, as when a queue waits for a leader.
+//! Repeats or delays requests while a passing state of the cluster would make them fail. `base/retry_deadline.rs` lists
+//! these states. The connection handles nothing else in the meantime, as when a queue waits for a leader.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use warren_protocol::reply_code::ReplyCode;
 use warren_protocol::translation::Request;
 
 use super::session::Session;
-use crate::base::patience::{OUTDATED, PATIENCE_MS, Patience};
+use crate::base::retry_deadline::{OUTDATED, RETRY_DEADLINE_MS, RetryDeadline};
 use crate::clients::auth::ObjectKind;
 
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ impl Session {
 
     /// Executes a method or request until it has a result that will last.
     pub(super) async fn repeat(&mut self, number: u16, work: Repeatable<'_>) -> Result<(), AmqpError> {
-        let (mut patience, began) = (Patience::default(), Instant::now());
+        let (mut deadline, began) = (RetryDeadline::default(), Instant::now());
         loop {
             // Read first: the node may catch up just after the attempt has missed a declaration.
             let was_up_to_date = self.context.shared.is_up_to_date(self.context.now_ms);
@@ -58,12 +58,13 @@ impl Session {
                 // Long after the loss of the majority, requests fail at once. If all nodes are in that state, clients
                 // would connect again and again as fast as they can.
                 (ReplyCode::InternalError, _) if !error.is_temporary && !was_up_to_date => {
-                    let _ = timeout_at(began + Duration::from_millis(PATIENCE_MS), shared.up_to_date()).await;
+                    let _ = timeout_at(began + Duration::from_millis(RETRY_DEADLINE_MS), shared.up_to_date())
+                        .await;
                     error
                 }
                 _ => error,
             };
-            patience.pause(&shared.clock, &shared.shutdown, error).await?;
+            deadline.pause(&shared.clock, &shared.shutdown, error).await?;
             self.refresh_time();
         }
     }

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use warren_broker::ids::TargetQueue;
 
 use super::core::Core;
-use crate::base::hold::Held;
+use crate::base::barrier::Held;
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
 use crate::base::queue_mailboxes::QueueMailboxes;
@@ -53,7 +53,7 @@ impl Blocker {
     /// Returns at once if the reason has ended since it was noted.
     async fn ended(self, shared: Arc<Shared>, own_mailbox: Arc<Mailbox<ShardInput>>) {
         match (self, &shared.cluster) {
-            (Self::Backup, _) => shared.hold.pass(Held::Transfers).await,
+            (Self::Backup, _) => shared.barrier.pass(Held::Transfers).await,
             (Self::Topology(version), _) => shared.current_topology.until(|it| it.version() != version).await,
             (Self::Space, _) => shared.resources.checked.raised().await,
             (Self::OwnMailbox, _) => own_mailbox.capacity_available().await,

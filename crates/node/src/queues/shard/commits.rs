@@ -4,7 +4,8 @@
 //! and all records of a round become one Raft entry, so its leader does both at once. A node has several shards. Each of
 //! them returns the changes of its queues to the transactions task, which logs them in one record.
 //!
-//! If the transaction has targets in other places, its first queue keeps their messages, and the shard transfers them.
+//! If the transaction has targets of other participants, its first queue keeps their messages, and the shard transfers
+//! them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(super) struct Commits {
     is_reservation_blocked: bool,
     /// Messages of decided transactions: the queue that has them, and their key.
     unsent_forwards: Vec<(Arc<QueueEntry>, CommitKey, ForwardedPart)>,
-    /// Requests of [`QueueRequest::AwaitCommit`]: the deciding queue and the token.
+    /// Requests of [`QueueRequest::AwaitCommit`]: the coordinator and the token.
     awaited: Vec<(QueueId, u64, ReplyTo)>,
     pub(super) deletions: WaitingDeletions,
     pub(super) confirms: CommitConfirms,
@@ -97,7 +98,7 @@ impl Commits {
             ShardInput::Request(id, QueueRequest::Publish { batch, .. }, _) => {
                 is_blocked(id) || repeats_claim(id, batch)
             }
-            // The queue may be about to send the messages of a commit to other places. If it were deleted between its
+            // The queue may be about to send the messages of a commit to other participants. If it were deleted between its
             // reservation and the sync, the rest of the transaction would take effect without them.
             ShardInput::Request(id, QueueRequest::Delete(_), _) => {
                 is_blocked(id)
@@ -136,7 +137,7 @@ impl Commits {
                 self.unsent_forwards.push((source, key, forward));
                 continue;
             }
-            sometimes!("a decided transaction sends messages to another place");
+            sometimes!("a decided transaction sends messages to another participant");
             let origin = Origin::Forward { source: key.source, number: key.number, target: id };
             let ticket = Ticket::with_sender(&core.mailbox, origin, Some(source), false);
             let ForwardedPart { name, batch, .. } = forward;
@@ -175,13 +176,13 @@ impl Commits {
 /// Returns a deleted queue that was to store or to forward messages of a commit. A part that only settles needs no
 /// queue, because no other worker can get the messages of a deleted one.
 pub(super) fn deleted_target(core: &Core, commit: &Commit) -> Option<QueueId> {
-    let deciding = commit.first_queue().filter(|_| !commit.forwards.is_empty());
+    let coordinator = commit.first_queue().filter(|_| !commit.forwards.is_empty());
     let targets = commit
         .parts
         .iter()
-        .filter(|(_, part)| part.batch.count > 0 && part.promised_to.is_none())
+        .filter(|(_, part)| part.batch.count > 0 && part.prepares_for.is_none())
         .map(|(id, _)| *id);
-    deciding.into_iter().chain(targets).filter(|_| !commit.is_check).find(|id| core.is_deleted(*id))
+    coordinator.into_iter().chain(targets).filter(|_| !commit.is_check).find(|id| core.is_deleted(*id))
 }
 
 /// Marks committed messages as redelivered if an earlier run of this node may have delivered them.

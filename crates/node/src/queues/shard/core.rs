@@ -10,11 +10,11 @@ use warren_broker::report_timer::ReportTimer;
 use warren_broker::topology::QueueEntry;
 
 use super::awaited_counts::AwaitedCounts;
-use super::charges::Meter;
 use super::dead_letters::Transfers;
 use super::log::ShardLog;
 use super::memory::MemoryAccount;
 use super::message_ids::MessageIdAccount;
+use super::quota::QuotaUsage;
 use super::totals::{Contribution, RunningTotals};
 use crate::base::inputs::{ClientLink, ShardInput};
 use crate::base::mailbox::Mailbox;
@@ -30,7 +30,7 @@ pub(super) struct Slot {
     /// Next time at which the queue needs a tick, as registered in the shard's timers.
     pub(super) tick_at_ms: Option<u64>,
     pub(super) id_bytes: usize,
-    pub(super) meter: Meter,
+    pub(super) usage: QuotaUsage,
     pub(super) contribution: Contribution,
     /// Publishers wait for the queue.
     pub(super) is_full: bool,
@@ -107,7 +107,7 @@ impl Core {
         self.memory.queues.update(id, &mut slot.queue);
         self.totals.note_change(id, &mut slot.contribution);
         if !slot.is_stopped {
-            slot.meter.update(&slot.queue);
+            slot.usage.update(&slot.queue);
         }
         let id_bytes = if slot.is_stopped { 0 } else { slot.queue.id_bytes() };
         if id_bytes != slot.id_bytes {

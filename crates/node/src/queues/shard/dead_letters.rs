@@ -23,8 +23,8 @@ use super::log::take_up_to;
 use super::pending_transfers::{PendingTransfer, PendingTransfers};
 use super::transfer_routing::Transfer;
 use super::undeliverable::UndeliverableMessages;
-use super::{Slot, charges};
-use crate::base::hold::Held;
+use super::{Slot, quota};
+use crate::base::barrier::Held;
 use crate::base::inputs::ShardInput;
 use crate::base::mailbox::Mailbox;
 use crate::base::queue_mailboxes::QueueMailboxes;
@@ -373,7 +373,7 @@ impl Transfers {
         let failure = routed.transfer.failure();
         // Queues that dead-letter to each other multiply messages without any publish. Far above the limit of its vhost, a
         // message therefore waits as one at-least-once copy, which the broker retries until there is room.
-        let is_deferred = count > 1 && failure.is_none() && !charges::may_copy(core, pending.source.id);
+        let is_deferred = count > 1 && failure.is_none() && !quota::may_copy(core, pending.source.id);
         let undeliverable =
             |reason| Decision::Undeliverable { reason: failure.unwrap_or(reason), is_deferred };
         if pending.seq.is_some() {
@@ -595,7 +595,7 @@ fn name_targets<'a>(topology: &Topology, ticket: &Ticket, targets: impl Iterator
 fn blocker_of_node(shared: &Shared, is_handing_over: bool, disk_bytes: u64, now_ms: u64) -> Option<Blocker> {
     if is_handing_over {
         Some(Blocker::Handover)
-    } else if shared.hold.holds(Held::Transfers) {
+    } else if shared.barrier.holds(Held::Transfers) {
         Some(Blocker::Backup)
     } else if !shared.is_up_to_date(now_ms) {
         Some(Blocker::Outdated)
@@ -607,8 +607,8 @@ fn blocker_of_node(shared: &Shared, is_handing_over: bool, disk_bytes: u64, now_
 /// Returns why a message cannot be sent to this target now. Local queues always accept it, and respond later if they are full.
 ///
 /// Committed half messages do not wait for room in the mailbox of a remote target, because that would be a deadlock. If
-/// the exchange is in the same place, the mailbox may be full of commits. Each of them stays there until its message has
-/// arrived, and that message would wait for them to leave.
+/// the exchange is in the same group or node, the mailbox may be full of commits. Each of them stays there until its
+/// message has arrived, and that message would wait for them to leave.
 fn blocker_of_target(queues: &QueueMailboxes, source: &QueueEntry, target: TargetQueue) -> Option<Blocker> {
     if queues.is_local(target) || source.role == QueueRole::HalfMessages {
         return Blocker::of_backlog(queues, target);

@@ -27,7 +27,7 @@ use crate::queues::spill::TrackedQueue;
 const COMMITS_TIMEOUT_MS: u64 = 1000;
 
 /// Deletions that wait until their queues have sent the outcomes and messages of their transactions, with the time of the
-/// request. The queue decides no further transactions for other places meanwhile.
+/// request. The queue decides no further transactions for other participants meanwhile.
 ///
 /// A closed queue sends nothing more. If it had just decided a transaction, the other queues would take that for failed, and
 /// deliver jobs again whose results are stored. Results in flight would have no durable copy.

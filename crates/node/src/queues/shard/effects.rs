@@ -9,7 +9,7 @@ use warren_broker::queue::{CommitKey, ConsumerId, Effect, ForwardedPart, GetRepl
 use super::commits::Commits;
 use super::core::Core;
 use super::dead_letters::Transfers;
-use super::promises;
+use super::outcomes;
 use crate::base::inputs::{ClientInput, MetadataInput, ShardInput};
 use crate::base::requests::QueueResponse;
 
@@ -84,11 +84,11 @@ pub(super) fn execute(
                 commits.forward(
                     core,
                     CommitKey { source: id, number, completed_below },
-                    ForwardedPart { target, name, has_promise: false, batch: *batch },
+                    ForwardedPart { target, name, is_prepared: false, batch: *batch },
                 );
             }
-            Effect::SendOutcome { target, token } => promises::send_outcome(core, id, target, token),
-            Effect::AskForOutcome(transaction) => promises::ask_for_outcome(core, id, transaction),
+            Effect::SendOutcome { target, token } => outcomes::send_outcome(core, id, target, token),
+            Effect::AskForOutcome(transaction) => outcomes::ask_for_outcome(core, id, transaction),
             // A duplicate logs nothing, but its confirm must wait for the first copy, whose record is among those
             // logged so far. Otherwise a publisher that repeats an unconfirmed message would get a confirm at once,
             // and a crash before the sync would lose the only copy.

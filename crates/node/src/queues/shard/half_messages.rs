@@ -110,7 +110,7 @@ impl Slot {
         resources: &Resources,
         check_queue: Option<TargetQueue>,
     ) -> Option<Blocker> {
-        if !resources.disk_budget.has_room_for(1) || self.meter.account.room_for_copies_bytes() == 0 {
+        if !resources.disk_budget.has_room_for(1) || self.usage.quota.room_for_copies_bytes() == 0 {
             return Some(Blocker::Space);
         }
         let target = check_queue?;

@@ -7,8 +7,8 @@ use warren_broker::topology::QueueEntry;
 use warren_storage::SnapshotScope;
 
 use super::core::Core;
+use crate::base::barrier::{ImageRequest, KeptChunks, ShardImage};
 use crate::base::containment::QueueStop;
-use crate::base::hold::{ImageRequest, KeptChunks, ShardImage};
 use crate::queues::cold::ColdLink;
 
 pub(super) fn send(core: &Core, ImageRequest { excluded, reply }: ImageRequest, term: Option<u64>) {

@@ -19,10 +19,10 @@ use warren_broker::topology::QueueEntry;
 
 use super::deletion::answer_for_closed_queue;
 use super::refusals::Refused;
-use super::{Applied, Shard, Slot, charges, commits, deletion, promises, queue_options, undeliverable};
+use super::{Applied, Shard, Slot, commits, deletion, outcomes, queue_options, quota, undeliverable};
+use crate::base::barrier::BarrierInput;
 use crate::base::commit::{Commit, CommitRefusal};
 use crate::base::containment::contain;
-use crate::base::hold::HoldInput;
 use crate::base::inputs::{ClientLink, QueueStatsRequest, ReservationRequest, ShardInput, TransactionInput};
 use crate::base::refused_publishes::RefusalReason;
 use crate::base::requests::{
@@ -126,8 +126,8 @@ impl Shard {
             ShardInput::NextDue(reply) => self.requesters.next_due = Some(reply),
             // The earlier inputs have been handled.
             ShardInput::AwaitPublishes(..) => {}
-            ShardInput::Hold(input) => {
-                if let HoldInput::Image(request) = *input {
+            ShardInput::Barrier(input) => {
+                if let BarrierInput::Image(request) = *input {
                     self.requesters.image = Some(request);
                 }
             }
@@ -255,8 +255,8 @@ impl Shard {
             }
             QueueRequest::Commit(commit) => QueueResponse::Commit(self.commit_in_group(*commit, now_ms)),
             QueueRequest::AwaitCommit(token) => return self.commits.await_forwards(id, token, reply_to),
-            QueueRequest::EndPromise { token, is_committed } => {
-                return self.end_promise(id, token, is_committed, reply_to, now_ms);
+            QueueRequest::ResolvePrepared { token, is_committed } => {
+                return self.resolve_prepared(id, token, is_committed, reply_to, now_ms);
             }
             QueueRequest::Abandon(token) => return self.abandon(id, token, reply_to, now_ms),
             QueueRequest::Noop => return,
@@ -322,9 +322,8 @@ impl Shard {
         let batch = if source.is_commit() { commits::mark_if_in_doubt(&self.core, id, batch) } else { batch };
         let command = QueueCommand::Enqueue(batch, source);
         let mut applied = Applied::default();
-        let (is_applied, has_no_room) = self.with_charges(id, source, |shard| {
-            shard.apply_for_sender(id, command, Some(&mut applied), now_ms)
-        });
+        let (is_applied, has_no_room) = self
+            .with_quota(id, source, |shard| shard.apply_for_sender(id, command, Some(&mut applied), now_ms));
         if let Some(batch) = dead_letters.filter(|_| !is_applied) {
             return reply_to.refuse_dead_letters(id, &batch, &[(0, count)]);
         }
@@ -339,7 +338,7 @@ impl Shard {
         if !rejected.is_empty() {
             let (positions, records): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             if source.is_client() {
-                charges::count_rejected(
+                quota::count_rejected(
                     &self.core,
                     id,
                     positions.iter().map(|(_, count)| u64::from(*count)).sum(),
@@ -490,21 +489,16 @@ impl Shard {
         self.apply(id, QueueCommand::SetOptions(Box::new(options)), now_ms);
     }
 
-    /// Runs `work`, which offers messages of this source to a queue, under the charges of the queue. Also returns whether
-    /// these have left no room.
+    /// Runs `work`, which offers messages of this source to a queue, under the quota of the queue. Also returns whether
+    /// it has left no room.
     #[inline(always)]
-    fn with_charges<T>(
-        &mut self,
-        id: QueueId,
-        source: Source,
-        work: impl FnOnce(&mut Self) -> T,
-    ) -> (T, bool) {
-        let Some(charges) = charges::of_queue(&self.core, &self.transfers, id, source) else {
+    fn with_quota<T>(&mut self, id: QueueId, source: Source, work: impl FnOnce(&mut Self) -> T) -> (T, bool) {
+        let Some(quota) = quota::of_queue(&self.core, &self.transfers, id, source) else {
             return (work(self), false);
         };
-        charges::replace(&mut self.core, id, Some(charges));
+        quota::replace(&mut self.core, id, Some(quota));
         let result = work(self);
-        (result, charges::replace(&mut self.core, id, None).is_some_and(|left| left.room_bytes == 0))
+        (result, quota::replace(&mut self.core, id, None).is_some_and(|left| left.room_bytes == 0))
     }
 
     /// Prepares a measurement of stored bytes. A vhost that IDs have filled takes no new ones, so nothing else would remove
@@ -602,7 +596,7 @@ impl Shard {
             false => queue.reserve(part, forwards, now_ms, effects).map(Some),
         };
         let (decided, _) =
-            self.with_charges(id, Source::Publisher, |shard| shard.run_on_queue(id, None, now_ms, decide));
+            self.with_quota(id, Source::Publisher, |shard| shard.run_on_queue(id, None, now_ms, decide));
         match decided {
             Some(Ok(reserved)) => Ok(reserved),
             Some(Err(PartRefusal::Returned)) => Err(CommitRefusal::Returned(id)),
@@ -639,7 +633,7 @@ impl Shard {
             Some(Err(Refusal::Failed(failure))) if request.is_mandatory => reply_to.report_failure(failure),
             Some(Err(Refusal::Failed(failure))) if failure.is_confirmed() => {}
             Some(Err(_)) => {
-                charges::count_rejected(&self.core, id, 1, false);
+                quota::count_rejected(&self.core, id, 1, false);
                 return self.core.log.reject(reply_to);
             }
             // The messages were deleted with their exchange.
@@ -664,9 +658,16 @@ impl Shard {
         }
     }
 
-    fn end_promise(&mut self, id: QueueId, token: u64, is_committed: bool, reply_to: ReplyTo, now_ms: u64) {
-        let applied = self.apply(id, QueueCommand::EndPromise { token, is_committed }, now_ms);
-        promises::respond(&mut self.core, id, applied.then_some(QueueResponse::Done), reply_to);
+    fn resolve_prepared(
+        &mut self,
+        id: QueueId,
+        token: u64,
+        is_committed: bool,
+        reply_to: ReplyTo,
+        now_ms: u64,
+    ) {
+        let applied = self.apply(id, QueueCommand::ResolvePrepared { token, is_committed }, now_ms);
+        outcomes::respond(&mut self.core, id, applied.then_some(QueueResponse::Done), reply_to);
     }
 
     fn abandon(&mut self, id: QueueId, token: u64, reply_to: ReplyTo, now_ms: u64) {
@@ -674,7 +675,7 @@ impl Shard {
             self.run_on_queue(id, None, now_ms, |queue, effects| queue.abandon(token, now_ms, effects));
         let response =
             result.map(|has_failed| if has_failed { QueueResponse::Done } else { QueueResponse::Decided });
-        promises::respond(&mut self.core, id, response, reply_to);
+        outcomes::respond(&mut self.core, id, response, reply_to);
     }
 
     fn answer_statistics(&mut self, request: QueueStatsRequest, now_ms: u64) {

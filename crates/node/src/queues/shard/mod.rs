@@ -18,8 +18,8 @@
 //! - `refusals`: messages that a full queue does not take
 //! - `undeliverable`: messages whose transfer has failed
 //! - `commits`: the shard's part of a `tx.commit`, and the messages that it forwards
-//! - `promises`: the outcome of a transaction that settles messages in several places
-//! - `charges`: limits for the storage of a vhost, and for waiting dead letters
+//! - `outcomes`: the outcome of a transaction that settles messages at several participants
+//! - `quota`: limits for the storage of a vhost, and for waiting dead letters
 //! - `message_ids`: memory limit for the IDs of deduplicated messages
 //! - `half_messages`: checks and commits of transactional messages
 //! - `reports`: traces and notices for operators
@@ -34,7 +34,6 @@
 
 mod awaited_counts;
 mod blockers;
-mod charges;
 mod commits;
 mod core;
 mod dead_letters;
@@ -48,8 +47,9 @@ pub mod log;
 mod memory;
 mod message_ids;
 mod options;
+mod outcomes;
 mod pending_transfers;
-mod promises;
+mod quota;
 pub mod record;
 mod refusals;
 mod reports;
@@ -80,8 +80,8 @@ use self::core::{Core, Slot};
 pub use self::transfer_routing::route;
 use super::cold::ColdLink;
 use super::spill::TrackedQueue;
+use crate::base::barrier::{Held, ImageRequest};
 use crate::base::containment::{contain, planted_panic};
-use crate::base::hold::{Held, ImageRequest};
 use crate::base::inputs::{DueReply, ShardInput};
 use crate::base::mailbox::Mailbox;
 use crate::base::requests::Leadership;
@@ -178,7 +178,7 @@ impl Shard {
             self.reconfigurations.push_back(Reconfiguration::Queue(Arc::clone(&entry)));
         }
         let mut slot = Slot {
-            meter: charges::Meter::new(self.core.shared.resources.storage.of(&entry.vhost)),
+            usage: quota::QuotaUsage::new(self.core.shared.resources.storage.of(&entry.vhost)),
             entry,
             queue: TrackedQueue::new(queue),
             tick_at_ms: None,
@@ -581,16 +581,16 @@ impl Shard {
         }
     }
 
-    /// Takes an image between two rounds, and handles no input until the hold ends.
+    /// Takes an image between two rounds, and handles no input until the barrier ends.
     #[expect(clippy::needless_pass_by_ref_mut, reason = "a future with a shared reference would not be Send")]
     async fn pause_for_image(&mut self, request: ImageRequest) {
         self.send_image(request, None);
-        self.core.shared.hold.pass(Held::Requests).await;
+        self.core.shared.barrier.pass(Held::Requests).await;
     }
 
     /// For groups, which must keep running their rounds.
     pub fn holds_requests(&self) -> bool {
-        self.core.shared.hold.holds(Held::Requests)
+        self.core.shared.barrier.holds(Held::Requests)
     }
 
     /// Sends the image of the queues. A group passes the term of its leader.

@@ -23,14 +23,14 @@ pub(super) struct Refused {
     /// The records of each run of consecutive messages.
     pub(super) runs: Vec<Bytes>,
     pub(super) source: Source,
-    /// The charges of the queue have left no room.
+    /// The quota of the queue has left no room.
     pub(super) has_no_room: bool,
 }
 
 impl Transfers {
     /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
-    /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its charges
-    /// have left no room, because the dead letters would use the storage that was refused.
+    /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its quota
+    /// has left no room, because the dead letters would use the storage that was refused.
     pub(super) fn refuse(
         &mut self,
         core: &mut Core,

@@ -45,7 +45,7 @@ impl Slot {
             // The entry of a private message has only its number. The queue may have left the topology already.
             let message = message.filter(|it| self.entry.exclusive.is_none() || !it.exchange.is_empty());
             Entry::new(event, Some((queue, seq)), message, at_ms).send(now_ms, |entry| {
-                if self.meter.account.room_bytes() > 0 && resources.pass_alarm_for_node(entry.length()) {
+                if self.usage.quota.room_bytes() > 0 && resources.pass_alarm_for_node(entry.length()) {
                     transfers.add(&[target], entry, 0, None);
                 }
             });

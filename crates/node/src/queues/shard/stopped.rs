@@ -4,8 +4,9 @@
 //! rejected, and consumers are cancelled. Operators can still read and copy its messages, and delete it.
 //!
 //! After a panic its memory may lack messages, so nothing of it is written to the cold store again. Its confirmed
-//! messages stay where a restart finds them; see `queues/broken.rs`. The leader of a group does not continue at all:
-//! it proposes nothing of that round, and loads the committed state again, in which the queue is stopped but intact.
+//! messages stay where a restart finds them; see `crates/cluster/src/maintenance/broken_queues.rs`. The leader of a
+//! group does not continue at all: it proposes nothing of that round, and loads the committed state again, in which the
+//! queue is stopped but intact.
 
 use std::sync::Arc;
 

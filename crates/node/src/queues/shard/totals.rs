@@ -22,13 +22,13 @@ use crate::base::statistics::{QueueStats, QueueTotals, type_index};
 #[derive(Default)]
 pub(super) struct RunningTotals {
     /// By vhost and index of the queue type.
-    groups: Map<(Arc<str>, usize), Group>,
+    groups: Map<(Arc<str>, usize), Sum>,
     /// For each observer, the queues that it has not seen since their last change. Some may be deleted.
     changed: [VecDeque<QueueId>; Observer::COUNT],
 }
 
 #[derive(Default)]
-struct Group {
+struct Sum {
     sums: QueueTotals,
     /// A minimum cannot be subtracted, so the queues with messages are listed.
     heads: Map<QueueId, Head>,
@@ -95,8 +95,8 @@ impl RunningTotals {
                 self.add(slot, &stats);
                 changed.extend((observer != Observer::Totals).then_some(stats));
             }
-            // The totals are up to date now, whichever observer has asked. Only the consumers' capacity still drifts for some
-            // seconds after a change.
+            // The totals are up to date now, whichever observer has asked. Only the consumers' capacity still drifts
+            // for some seconds after a change.
             let is_drifting = !slot.queue.is_capacity_steady(now_ms);
             slot.contribution.is_changed[Observer::Totals as usize] = is_drifting;
             self.changed[Observer::Totals as usize].extend(is_drifting.then_some(id));
@@ -156,7 +156,7 @@ impl RunningTotals {
 
     fn totals(&self, observer: Observer) -> ShardTotals {
         let mut totals = ShardTotals::default();
-        for ((vhost, type_index), Group { sums, heads }) in &self.groups {
+        for ((vhost, type_index), Sum { sums, heads }) in &self.groups {
             let mut sums = *sums;
             for head in heads.values() {
                 sums.merge_oldest(head.oldest_ms, head.timestamp_s);

@@ -33,7 +33,7 @@ use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::MetadataInput;
 use crate::base::resources::Resources;
-use crate::base::resources::storage_accounts::charged_queue;
+use crate::base::resources::quotas::charged_queue;
 use crate::base::shared::Shared;
 use crate::base::statistics::Statistics;
 use crate::base::ticket::{MissingCopy, Origin, Refusal, Ticket};

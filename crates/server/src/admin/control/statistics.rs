@@ -155,8 +155,8 @@ impl ClusterStatistics {
     pub fn stored_bytes(&self) -> Vec<(Arc<str>, u64, u64)> {
         let vhosts = self.shared.topology().vhosts();
         let with_limit = |vhost| {
-            let account = self.shared.resources.storage.of(&vhost);
-            Some((vhost, account.stored_bytes(), account.limit_bytes()?))
+            let quota = self.shared.resources.storage.of(&vhost);
+            Some((vhost, quota.stored_bytes(), quota.limit_bytes()?))
         };
         vhosts.into_iter().filter_map(with_limit).collect()
     }

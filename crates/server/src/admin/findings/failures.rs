@@ -1,5 +1,6 @@
-//! Findings from the [record of failures](warren_node::base::statistics::failures). One rule serves all reasons: a failure that
-//! keeps recurring is a finding. A single one is not, because applications start in any order and try again.
+//! Findings from the [record of failures](warren_node::base::statistics::failures). One rule serves all reasons: a
+//! failure that keeps recurring is a finding. A single one is not, because applications start in any order and try
+//! again.
 
 use std::collections::BTreeMap;
 

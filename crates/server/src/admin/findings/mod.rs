@@ -104,7 +104,7 @@ impl Severity {
 }
 
 macro_rules! kinds {
-    ($($kind:ident $name:literal $severity:ident $patience_s:literal,)+) => {
+    ($($kind:ident $name:literal $severity:ident $delay_s:literal,)+) => {
         /// The kinds of findings. `docs/reference/findings.md` has their rules.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         pub enum FindingKind {
@@ -127,8 +127,8 @@ macro_rules! kinds {
 
             /// Returns how long a finding must last before it is shown. Most causes also occur for a moment when an
             /// application starts or a node restarts.
-            fn patience_ms(self) -> u64 {
-                [$($patience_s),+][self as usize] * 1000
+            fn delay_ms(self) -> u64 {
+                [$($delay_s),+][self as usize] * 1000
             }
         }
     };

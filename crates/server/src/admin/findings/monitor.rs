@@ -174,7 +174,7 @@ impl Memory {
             }
         }
         self.findings = found;
-        let lasting = self.findings.iter().filter(|it| it.since_ms + it.kind.patience_ms() <= now_ms);
+        let lasting = self.findings.iter().filter(|it| it.since_ms + it.kind.delay_ms() <= now_ms);
         Some(
             lasting
                 .map(|it| Finding { since_ms: admin.shared.clock.to_unix_ms(it.since_ms), ..it.clone() })

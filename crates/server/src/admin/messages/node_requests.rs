@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use warren_broker::ids::NodeId;
 use warren_broker::queue::{Operation, OperationResult};
 use warren_node::base::node_requests::{AskError, Request};
-use warren_node::base::patience::OUTDATED;
+use warren_node::base::retry_deadline::OUTDATED;
 
 use super::filter::MessageFilter;
 use super::queue_access::{QueueAccess, find_leader};

@@ -80,7 +80,7 @@ fn durable_queue() -> Queue {
 
 /// Reserves two messages, and returns the number of the reservation.
 fn reserve(queue: &mut Queue) -> u64 {
-    let part = CommitPart { batch: batch(2), settlements: Vec::new(), promised_to: None };
+    let part = CommitPart { batch: batch(2), settlements: Vec::new(), prepares_for: None };
     queue.reserve(part, Forwards::default(), 1000, &mut Vec::new()).unwrap().number
 }
 

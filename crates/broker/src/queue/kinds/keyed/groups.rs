@@ -18,17 +18,17 @@ use crate::queue::store::SegmentPosition;
 use crate::queue::{BASIC_GET_CONSUMER, ConsumerId, WaitReason};
 
 /// A hash of the key. Groups with the same one would only wait for each other.
-type GroupId = u64;
+type MessageGroupId = u64;
 
 #[derive(Debug)]
-pub(in crate::queue) struct Groups {
+pub(in crate::queue) struct MessageGroups {
     settings: KeySettings,
     hasher: HashState,
-    groups: Map<GroupId, Group>,
+    groups: Map<MessageGroupId, MessageGroup>,
     /// The messages that are parked, returned, in a retry delay or claimed. The first one of a group is its *head*.
     waiting: Parked,
     /// The group of each unacknowledged message, so that a settlement need not read the message.
-    unacked: Map<u64, GroupId>,
+    unacked: Map<u64, MessageGroupId>,
     /// Messages that wait only until the consumer of their group has capacity.
     deferred: Map<ConsumerId, Set<u64>>,
     /// Time of the current command.
@@ -36,7 +36,7 @@ pub(in crate::queue) struct Groups {
 }
 
 #[derive(Debug, Default)]
-struct Group {
+struct MessageGroup {
     unacked: u32,
     waiting: u32,
     /// The consumer with the unacknowledged messages, and since when it has some, in Unix milliseconds.
@@ -67,7 +67,7 @@ enum Trial {
 /// Permission to deliver a message.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Admission {
-    group: Option<GroupId>,
+    group: Option<MessageGroupId>,
     consumer: Option<ConsumerId>,
     is_trial: bool,
 }
@@ -101,7 +101,7 @@ pub struct GroupInfo {
     pub unacked_since_ms: Option<u64>,
 }
 
-impl Groups {
+impl MessageGroups {
     /// Keeps the groups unless the key has changed. The caller must make all waiting messages candidates.
     pub(super) fn configure(old: Option<Self>, settings: KeySettings, states: &mut MessageStates) -> Self {
         if let Some(old) = old.filter(|old| old.settings.key == settings.key) {
@@ -112,18 +112,18 @@ impl Groups {
         Self { settings, hasher, groups, waiting, unacked, deferred, now_ms: 0 }
     }
 
-    fn group_of(&self, seq: u64) -> Option<GroupId> {
+    fn group_of(&self, seq: u64) -> Option<MessageGroupId> {
         self.unacked.get(&seq).copied().or_else(|| self.waiting.key_of(seq))
     }
 
-    fn add_waiting(&mut self, id: GroupId, seq: u64) -> &mut Group {
+    fn add_waiting(&mut self, id: MessageGroupId, seq: u64) -> &mut MessageGroup {
         let group = self.groups.entry(id).or_default();
         group.waiting += u32::from(self.waiting.insert(id, seq));
         group
     }
 
     /// Returns false if the message was not waiting.
-    fn remove_waiting(&mut self, id: GroupId, seq: u64) -> bool {
+    fn remove_waiting(&mut self, id: MessageGroupId, seq: u64) -> bool {
         let was_waiting = self.waiting.remove(seq).is_some();
         if let Some(group) = self.groups.get_mut(&id).filter(|_| was_waiting) {
             group.waiting -= 1;
@@ -131,7 +131,7 @@ impl Groups {
         was_waiting
     }
 
-    fn add_unacked(&mut self, id: GroupId, seq: u64, consumer: ConsumerId) {
+    fn add_unacked(&mut self, id: MessageGroupId, seq: u64, consumer: ConsumerId) {
         let group = self.groups.entry(id).or_default();
         if group.unacked == 0 {
             group.consumer = consumer;
@@ -160,7 +160,7 @@ impl Groups {
             }
             return None;
         }
-        let idle = Group::default();
+        let idle = MessageGroup::default();
         let group = self.groups.get(&id).unwrap_or(&idle);
         let is_next =
             is_ready && (group.waiting == 0 || self.waiting.first(id).is_none_or(|head| seq <= head));
@@ -252,7 +252,7 @@ impl Groups {
 
     /// Makes the head of a group a candidate if it may have its turn. Forgets an idle group.
     #[inline]
-    fn advance(&mut self, states: &mut MessageStates, id: GroupId) {
+    fn advance(&mut self, states: &mut MessageStates, id: MessageGroupId) {
         let Some(group) = self.groups.get(&id).filter(|group| group.unacked < self.settings.unacked_max)
         else {
             return;
@@ -284,14 +284,14 @@ impl Groups {
     }
 
     /// Returns the `count` groups with most waiting messages.
-    fn largest(&self, count: usize) -> Vec<&Group> {
+    fn largest(&self, count: usize) -> Vec<&MessageGroup> {
         first_by_key(self.groups.values().filter(|group| group.waiting > 0), count, |group| {
             (Reverse(group.waiting), &*group.name)
         })
     }
 
     pub(in crate::queue) fn list(&self, count: usize, to_unix_ms: &dyn Fn(u64) -> u64) -> Vec<GroupInfo> {
-        let describe = |group: &Group| GroupInfo {
+        let describe = |group: &MessageGroup| GroupInfo {
             group: String::from_utf8_lossy(&group.name).into_owned(),
             parked: group.waiting.into(),
             consumer: (group.unacked > 0).then_some(group.consumer),
@@ -301,7 +301,7 @@ impl Groups {
     }
 
     pub(in crate::queue) fn stats(&self, states: &MessageStates, stalled: bool) -> GroupStats {
-        let is_blocked = |(id, group): &(&GroupId, &Group)| {
+        let is_blocked = |(id, group): &(&MessageGroupId, &MessageGroup)| {
             group.unacked >= self.settings.unacked_max
                 || group.is_draining
                 || self.waiting.first(**id).is_some_and(|head| states.withheld().contains(&head))

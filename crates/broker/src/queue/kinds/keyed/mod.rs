@@ -28,7 +28,7 @@ use groups::Admission;
 use levels::{LevelTurn, levels};
 use tenants::{TenantId, Verdict};
 
-pub(in crate::queue) use groups::Groups;
+pub(in crate::queue) use groups::MessageGroups;
 pub use groups::{GroupInfo, GroupStats};
 pub use tenants::{TenantInfo, TenantStats};
 pub(in crate::queue) use tenants::{TenantShares, Tenants};
@@ -48,7 +48,7 @@ const RESERVED_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub(in crate::queue) struct KeyedDelivery {
-    groups: Option<Groups>,
+    groups: Option<MessageGroups>,
     tenants: Option<Tenants>,
     /// Deliveries of the previous leader whose groups are not known yet.
     recovered: BTreeSet<u64>,
@@ -222,7 +222,8 @@ impl KeyedDelivery {
                 Turn::Levels => (self.choose_in_levels(core, is_get, effects), true),
             };
             match result {
-                // If the other lanes had their turns meanwhile, each would raise its mark for a delivery that may never come.
+                // If the other lanes had their turns meanwhile, each would raise its mark for a delivery that may never
+                // come.
                 Ok(choice) if core.states.deliverable_below(choice.seq).is_none() => {
                     return Err(NoChoice::NotYet);
                 }
@@ -459,7 +460,7 @@ impl Deliveries {
 }
 
 impl KeyedDelivery {
-    pub(super) fn groups(&self) -> Option<&Groups> {
+    pub(super) fn groups(&self) -> Option<&MessageGroups> {
         self.groups.as_ref()
     }
 
@@ -500,7 +501,7 @@ impl KeyedDelivery {
         if groups.is_none() {
             states.watch.reset_changed(false);
         }
-        self.groups = groups.map(|settings| Groups::configure(self.groups.take(), settings, states));
+        self.groups = groups.map(|settings| MessageGroups::configure(self.groups.take(), settings, states));
         let tenants = states.store.layout().tenants.clone();
         self.tenants = tenants
             .map(|settings| Tenants::configure(self.tenants.take(), settings, tenant_rate, states, now_ms));

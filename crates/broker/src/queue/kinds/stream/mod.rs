@@ -123,8 +123,8 @@ impl Stream {
         }
         if let Some((reader, name)) = self.readers.get_mut(&id).zip(name.as_deref()) {
             // The node of a consumer that has got messages asks for the offset after them. That also counts if the consumer
-            // has lost its active role with a link: the leader that took its deliveries back may not have committed that, and
-            // these messages would then be repeated without the flag.
+            // has lost its active role with a link: the leader that took its deliveries back may not have committed
+            // that, and these messages would then be repeated without the flag.
             let received_below = if spec.delivered > 0 { offset } else { 0 };
             reader.resume(*arguments, received_below.max(names::delivered_below(&core.states, name)));
         } else {

@@ -199,7 +199,7 @@ impl Stream {
             let may_repeat = is_cancelled
                 && new.is_some()
                 && of_partition.is_none()
-                && holders::promised_by(core, id) == 0;
+                && holders::prepared_by(core, id) == 0;
             if reader.has_unacked() && !may_repeat {
                 return;
             }

@@ -16,7 +16,7 @@ use crate::batch::{self, Batch, Message, Role};
 use crate::exit::{Exit, MessageFlow};
 use crate::named::{Action, Failure, Refusal, Request};
 use crate::queue::core::Core;
-use crate::queue::incoming::{charges, publishing};
+use crate::queue::incoming::{publishing, quota};
 use crate::queue::kinds::Kind;
 use crate::queue::states::MessageStates;
 use crate::queue::store::{Change, NameHash, Segment};
@@ -94,11 +94,11 @@ fn enqueue_replacement(
     effects: &mut Vec<Effect>,
 ) -> Option<()> {
     // A replacement is stored even if no message has its ID, so it needs room like any other.
-    let (message, _) = batch::read(&batch.records).filter(|_| charges::room_bytes(core) > 0)?;
+    let (message, _) = batch::read(&batch.records).filter(|_| quota::room_bytes(core) > 0)?;
     for seq in removable(core, NameHash::of(&message)?).ok()? {
         core.states.discard_ready(seq, Exit::Replaced);
     }
-    charges::use_room(core, batch.records.len());
+    quota::use_room(core, batch.records.len());
     publishing::enqueue(core, kind, batch, now_ms, effects);
     Some(())
 }

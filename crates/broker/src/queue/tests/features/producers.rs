@@ -181,7 +181,7 @@ fn commits_of_two_connections_show_that_a_name_is_shared() {
         for (publisher, number, connections) in [(7, 0, 1), (7, 2, 1), (8, 2, 1), (8, 4, 2)] {
             let batch = Batch { publisher, ..stored.batch([number, number + 1].map(message)) };
             let reserved = stored.reserve(
-                CommitPart { batch, settlements: Vec::new(), promised_to: None },
+                CommitPart { batch, settlements: Vec::new(), prepares_for: None },
                 Forwards::default(),
             );
             stored.finish_commit(reserved.unwrap());
@@ -204,7 +204,7 @@ fn a_refused_transaction_gives_its_reason_to_the_client_and_once_a_minute_to_the
         let part = CommitPart {
             batch: stored.batch([2, 7001].map(message)),
             settlements: Vec::new(),
-            promised_to: None,
+            prepares_for: None,
         };
         let refused = stored.reserve(part, Forwards::default());
         assert_eq!(refused.err(), Some(PartRefusal::Rule(format!("refuses a producer: {reason}"))));

@@ -165,7 +165,7 @@ impl StoredQueue {
 
     /// Commits a transaction with these messages. Returns whether the queue accepts it.
     pub(super) fn commit(&mut self, messages: impl IntoIterator<Item = Numbered>) -> bool {
-        let part = CommitPart { batch: self.batch(messages), settlements: Vec::new(), promised_to: None };
+        let part = CommitPart { batch: self.batch(messages), settlements: Vec::new(), prepares_for: None };
         self.reserve(part, Forwards::default()).map(|reserved| self.finish_commit(reserved)).is_ok()
     }
 

@@ -148,7 +148,7 @@ fn the_newest_chunk_stays_after_a_failed_transaction() {
     let mut stored = stream(Some(60_000), None);
     stored.publish([Numbered::new(1)]);
     let part =
-        CommitPart { batch: stored.batch([Numbered::new(2)]), settlements: Vec::new(), promised_to: None };
+        CommitPart { batch: stored.batch([Numbered::new(2)]), settlements: Vec::new(), prepares_for: None };
     let reserved = stored.reserve(part, Forwards::default()).unwrap();
     stored.apply(QueueCommand::Abort(reserved.number));
     stored.wait(80_000);

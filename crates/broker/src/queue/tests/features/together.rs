@@ -101,8 +101,8 @@ fn consume(stored: &mut StoredQueue) {
 }
 
 /// Returns the part for queue 2 of the transaction with the token 5.
-pub(super) fn forwards(batch: Batch, has_promise: bool) -> Forwards {
-    let part = ForwardedPart { target: QueueId(2), name: ObjectName::queue("q"), has_promise, batch };
+pub(super) fn forwards(batch: Batch, is_prepared: bool) -> Forwards {
+    let part = ForwardedPart { target: QueueId(2), name: ObjectName::queue("q"), is_prepared, batch };
     Forwards { token: 5, parts: vec![part] }
 }
 
@@ -131,7 +131,7 @@ fn run(declaration: [bool; 3], policy: [bool; 10], steps: Vec<Step>) {
                     kind.and_then(|kind| Some(settling(stored.received.pop_front()?, kind, is_stream)));
                 let forwards = if has_forward { forwards(batch.clone(), false) } else { Forwards::default() };
                 let part =
-                    CommitPart { batch, settlements: settled.into_iter().collect(), promised_to: None };
+                    CommitPart { batch, settlements: settled.into_iter().collect(), prepares_for: None };
                 match stored.reserve(part, forwards) {
                     Ok(reserved) if is_replicated => stored.finish_commit(reserved),
                     reserved => open.extend(reserved),
@@ -191,7 +191,7 @@ fn deduplicating_queue() -> StoredQueue {
 }
 
 fn reserve(stored: &mut StoredQueue, message: Numbered, settlements: Vec<CommitSettlement>) -> Reserved {
-    let part = CommitPart { batch: stored.batch([message]), settlements, promised_to: None };
+    let part = CommitPart { batch: stored.batch([message]), settlements, prepares_for: None };
     stored.reserve(part, Forwards::default()).unwrap()
 }
 

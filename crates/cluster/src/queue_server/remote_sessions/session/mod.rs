@@ -409,14 +409,15 @@ impl RemoteSession {
                         self.publishes.resolve(first, count, accepted);
                     }
                 }
-                // The shard reports this in the round that executes the request, so the same entry has both. The next leader
-                // would otherwise confirm a repeated cancellation that has come too late.
+                // The shard reports this in the round that executes the request, so the same entry has both. The next
+                // leader would otherwise confirm a repeated cancellation that has come too late.
                 ClientInput::Failed(first, failure) => {
                     if let Some(number) = self.publishes.request_of(first) {
                         self.progress.set_failure(number, failure);
                     }
                 }
-                // The messages are logged as rejected. If this response is lost with its leader, their publisher gets a nack.
+                // The messages are logged as rejected. If this response is lost with its leader, their publisher gets a
+                // nack.
                 ClientInput::QueueGone(gone) => {
                     for (first, count) in gone.confirm.ranges {
                         self.responses

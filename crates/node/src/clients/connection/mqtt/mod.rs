@@ -21,8 +21,8 @@ use crate::base::connections::client_ids::{Claim, HeldId, Usage, Verdict};
 use crate::base::events::topology::publish_deletions;
 use crate::base::inputs::DeleteQueue;
 use crate::base::node_requests::AskError;
-use crate::base::patience::OUTDATED;
 use crate::base::requests::{DeleteCondition, QueueRequest, QueueResponse};
+use crate::base::retry_deadline::OUTDATED;
 use crate::clients::auth::{Identity, ObjectKind};
 
 /// A connection that finds its client ID busy waits up to this much longer, so that two of them do not keep meeting.

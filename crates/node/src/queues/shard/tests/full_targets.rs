@@ -3,7 +3,7 @@
 use std::task::{Context, Waker};
 
 use super::*;
-use crate::base::hold::Held;
+use crate::base::barrier::Held;
 
 /// The target is in the same shard as the source. A full shard must not wait for itself.
 #[test]
@@ -35,7 +35,7 @@ fn dead_letters_stay_in_their_queue_while_the_target_is_full() {
 #[test]
 fn a_shard_sleeps_until_its_dead_letters_can_leave() {
     let blockers: [fn(&Shard, bool); 3] = [
-        |shard, is_on| shard.core.shared.hold.set(if is_on { Held::Transfers } else { Held::Nothing }),
+        |shard, is_on| shard.core.shared.barrier.set(if is_on { Held::Transfers } else { Held::Nothing }),
         |shard, is_on| match is_on {
             true => shard.core.mailbox.push_counted(ShardInput::LogSynced(0), 2 * MIB),
             false => shard.core.mailbox.take(&mut Vec::new()),

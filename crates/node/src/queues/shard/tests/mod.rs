@@ -499,7 +499,7 @@ fn a_queue_is_not_deleted_before_the_messages_of_its_reserved_commit_have_arrive
     let (mut test, target) = TestShard::new();
     let id = test.add_durable(None);
     let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
-    let forward = ForwardedPart { target, name: ObjectName::queue("q"), has_promise: false, batch };
+    let forward = ForwardedPart { target, name: ObjectName::queue("q"), is_prepared: false, batch };
     let (parts, forwards) = (vec![(id, Default::default())], vec![forward]);
     let commit = Commit { parts, forwards, ..Commit::default() };
     let request = ReservationRequest { transaction: 1, shard: 0, commit };
@@ -532,7 +532,7 @@ fn assert_commit_keeps_messages(condition: DeleteCondition) {
         let batch = Batch::of([Message { header: &[0; 14], persistent: true, ..Message::default() }]);
         let consumer = Some(BASIC_GET_CONSUMER);
         let ack = CommitSettlement { consumer, kind: Settlement::Ack, ranges: Vec::new(), is_named: false };
-        let part = CommitPart { batch, settlements: vec![ack], promised_to: None };
+        let part = CommitPart { batch, settlements: vec![ack], prepares_for: None };
         Commit {
             parts: queues.iter().map(|id| (*id, part.clone())).collect(),
             names: queues.iter().map(|id| (*id, ObjectName::queue("name"))).collect(),
@@ -588,7 +588,7 @@ async fn a_queue_closes_only_when_it_has_sent_the_outcomes_of_its_transactions()
     let (mut test, target) = TestShard::new();
     let id = test.add_durable(None);
     let forward =
-        ForwardedPart { target, name: ObjectName::queue("q"), has_promise: true, batch: Batch::default() };
+        ForwardedPart { target, name: ObjectName::queue("q"), is_prepared: true, batch: Batch::default() };
     let commit = Commit {
         parts: vec![(id, Default::default())],
         forwards: vec![forward],

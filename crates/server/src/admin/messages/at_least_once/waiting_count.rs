@@ -1,4 +1,4 @@
-//! Counts the messages in a vhost's at-least-once queue by their source, for the storage accounts.
+//! Counts the messages in a vhost's at-least-once queue by their source, for the storage quotas.
 //!
 //! The messages are read, in short steps. While none leaves the queue, only the new ones are.
 
@@ -16,7 +16,7 @@ use crate::admin::messages::filter::MessageFilter;
 use crate::admin::messages::pages::{FIRST_PAGE, MessagePages};
 use crate::admin::messages::queue_access::{AccessError, QueueAccess};
 
-/// A step ends after this time, so that the backlog of one vhost does not delay the accounts of the others.
+/// A step ends after this time, so that the backlog of one vhost does not delay the quotas of the others.
 const STEP_MS: u64 = 50;
 /// Further sources count as shared. Each queue with a generated name may add one.
 const SOURCES_MAX: usize = 10_000;

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! A commit or a dead letter changes several queues one after the other. The first two steps let no new ones begin, and
-//! each image says whether its queue still has one. The last step proves that no hold has timed out, and that no group has
-//! had another leader meanwhile. In the simulation, `backups.rs` checks the result.
+//! each image says whether its queue still has one. The last step proves that no barrier has timed out, and that no
+//! group has had another leader meanwhile. In the simulation, `backups.rs` checks the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use warren_broker::ids::{Home, NodeId, QueueId};
 use warren_broker::queue::Unfinished;
 use warren_broker::topology::{QueueEntry, Topology};
 use warren_node::base::node_requests::{AskError, Request};
-use warren_node::base::patience::OUTDATED;
+use warren_node::base::retry_deadline::OUTDATED;
 use warren_platform::{random, task};
 
 use super::BackupSource;
@@ -114,7 +114,7 @@ struct Attempt<'a> {
 type Images = BTreeMap<(NodeId, QueueId), ImageSummary>;
 
 impl Attempt<'_> {
-    /// Spares the clients the hold of an attempt that cannot succeed.
+    /// Spares the clients the barrier of an attempt that cannot succeed.
     async fn check_available(&self, queues: &[Arc<QueueEntry>]) -> Result<(), BackupError> {
         let mut homes = Vec::new();
         for queue in queues {
@@ -142,7 +142,7 @@ impl Attempt<'_> {
         // The rejections of the last commits still become dead letters.
         sleep(PAUSE).await;
         let mut images = self.take_images(selection).await?;
-        // No queue can be deleted during the hold, so this has all queues of the images.
+        // No queue can be deleted during the barrier, so this has all queues of the images.
         let topology = current_topology(self.admin)?;
         let mut keepers: Vec<(Home, NodeId)> = Vec::new();
         for (node, homes) in self.step(Release { id: self.id }).await? {

@@ -1,7 +1,7 @@
 //! Each node's part of a backup: it holds its queues, takes their images, and keeps these until they are read.
 //!
-//! Nothing here depends on the backup's survival. The hold ends after [`HOLD_TIMEOUT`], and the images are dropped when
-//! they are no longer asked for, or keep disk space that the node needs.
+//! Nothing here depends on the backup's survival. The barrier ends after [`BARRIER_TIMEOUT`], and the images are
+//! dropped when they are no longer asked for, or keep disk space that the node needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use warren_broker::ids::{GroupId, Home, QueueId};
 use warren_broker::queue::SegmentImage;
 use warren_config::Config;
+use warren_node::base::barrier::{BarrierInput, Held, ImageRequest, ShardImage};
 use warren_node::base::current_topology::CurrentTopology;
-use warren_node::base::hold::{Held, HoldInput, ImageRequest, ShardImage};
 use warren_node::base::inputs::ShardInput;
 use warren_node::base::queue_mailboxes::QueueMailboxes;
 use warren_node::base::requests::ReplyTo;
@@ -27,7 +27,7 @@ use super::requests::{BackupCommand, BackupError, BackupId, ImageSummary, Page, 
 use super::selection::BackupSelection;
 use crate::admin::Admin;
 
-const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A group that has lost its majority never confirms. The backup may not need its queues.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Images are dropped after this time without a request.
@@ -47,7 +47,7 @@ pub(crate) struct KeptImages(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The backup to which the hold belongs.
+    /// The backup to which the barrier belongs.
     holder: Option<BackupId>,
     backups: BTreeMap<BackupId, Backup>,
 }
@@ -95,7 +95,7 @@ impl KeptImages {
 }
 
 impl State {
-    /// Changes the stage of the hold. Fails if it has ended, because the queues may have changed since.
+    /// Changes the stage of the barrier. Fails if it has ended, because the queues may have changed since.
     fn hold(&mut self, shared: &Shared, id: BackupId, stage: Held) -> Result<(), BackupError> {
         if self.holder != Some(id) {
             return Err(Unavailable(format!(
@@ -103,12 +103,12 @@ impl State {
                 shared.config.node.name
             )));
         }
-        let had_held_requests = shared.hold.holds(Held::Requests);
-        shared.hold.set(stage);
+        let had_held_requests = shared.barrier.holds(Held::Requests);
+        shared.barrier.set(stage);
         self.holder.take_if(|_| matches!(stage, Held::Nothing));
         if had_held_requests {
             (1..=shared.queues.layout().groups)
-                .for_each(|group| tell_group(&shared.queues, group, HoldInput::Resume));
+                .for_each(|group| tell_group(&shared.queues, group, BarrierInput::Resume));
         }
         Ok(())
     }
@@ -130,14 +130,14 @@ impl State {
     }
 
     fn end(&mut self, shared: &Shared, id: BackupId) {
-        // Usually the hold has ended long before.
+        // Usually the barrier has ended long before.
         let _ = self.hold(shared, id, Held::Nothing);
         self.backups.remove(&id);
     }
 }
 
-fn tell_group(queues: &QueueMailboxes, group: GroupId, input: HoldInput) {
-    queues.tell_led_group(group, ShardInput::Hold(Box::new(input)));
+fn tell_group(queues: &QueueMailboxes, group: GroupId, input: BarrierInput) {
+    queues.tell_led_group(group, ShardInput::Barrier(Box::new(input)));
 }
 
 #[expect(clippy::disallowed_methods, reason = "one task for each backup")]
@@ -167,7 +167,7 @@ fn start(admin: &Arc<Admin>, id: BackupId) -> Result<(), BackupError> {
     state.hold(&admin.shared, id, Held::Commits)
 }
 
-/// Ends the hold and drops the images if their backup does not.
+/// Ends the barrier and drops the images if their backup does not.
 async fn watch(admin: Arc<Admin>, id: BackupId) {
     let (shared, started) = (&admin.shared, Instant::now());
     let room_bytes = || {
@@ -180,7 +180,7 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let mut state = lock(&admin.backups.0);
-        let is_late = state.holder == Some(id) && started.elapsed() >= HOLD_TIMEOUT;
+        let is_late = state.holder == Some(id) && started.elapsed() >= BARRIER_TIMEOUT;
         let Some(backup) = state.backups.get_mut(&id) else { return };
         if is_late || backup.used_at.elapsed() >= IDLE_TIMEOUT || shared.shutdown.has_begun() {
             tracing::info!(backup = id, "giving up a backup that has not continued in time");
@@ -217,9 +217,9 @@ pub(super) async fn take_images(
     let mut request = |group: Option<GroupId>| {
         let (reply, image) = oneshot::channel();
         pending.push((group, image));
-        HoldInput::Image(ImageRequest { excluded: Arc::clone(&excluded), reply })
+        BarrierInput::Image(ImageRequest { excluded: Arc::clone(&excluded), reply })
     };
-    shared.queues.local().iter().for_each(|shard| shard.push(ShardInput::Hold(Box::new(request(None)))));
+    shared.queues.local().iter().for_each(|shard| shard.push(ShardInput::Barrier(Box::new(request(None)))));
     (1..=shared.queues.layout().groups)
         .for_each(|group| tell_group(&shared.queues, group, request(Some(group))));
     let (mut kept, mut terms, mut summaries) = (BTreeMap::new(), Vec::new(), Vec::new());
@@ -270,7 +270,7 @@ pub(super) async fn release(admin: &Admin, id: BackupId) -> Result<Vec<Home>, Ba
     let mut pending = Vec::new();
     for (group, term) in terms.into_iter().flatten() {
         let (reply, confirmed) = oneshot::channel();
-        tell_group(&shared.queues, group, HoldInput::Confirm(term, ReplyTo::Requester(reply)));
+        tell_group(&shared.queues, group, BarrierInput::Confirm(term, ReplyTo::Requester(reply)));
         pending.push((group, confirmed));
     }
     // The common moment has passed, so clients need not wait for the confirmations.
@@ -288,8 +288,8 @@ mod tests {
     use bytes::Bytes;
     use warren_broker::ids::MailboxLayout;
     use warren_broker::topology::{Command, Topology};
+    use warren_node::base::barrier::KeptChunks;
     use warren_node::base::clock::Clock;
-    use warren_node::base::hold::KeptChunks;
 
     use super::*;
 
@@ -317,12 +317,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_hold_ends_by_itself_if_its_backup_dies() {
+    async fn the_barrier_ends_by_itself_if_its_backup_dies() {
         let (admin, started) = (node(), Instant::now());
         control(&admin, ID, BackupCommand::HoldCommits).unwrap();
         control(&admin, ID, BackupCommand::HoldTransfers).unwrap();
-        tokio::time::timeout(2 * HOLD_TIMEOUT, admin.shared.hold.pass(Held::Commits)).await.unwrap();
-        assert!(started.elapsed() >= HOLD_TIMEOUT);
+        tokio::time::timeout(2 * BARRIER_TIMEOUT, admin.shared.barrier.pass(Held::Commits)).await.unwrap();
+        assert!(started.elapsed() >= BARRIER_TIMEOUT);
         assert!(control(&admin, ID, BackupCommand::HoldTransfers).is_err(), "queues may have changed");
     }
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use warren_broker::queue::SegmentImage;
 use warren_broker::topology::QueueEntry;
 use warren_config::Config;
+use warren_node::base::barrier::KeptChunks;
 use warren_node::base::clock::Clock;
-use warren_node::base::hold::KeptChunks;
 use warren_node::base::shutdown::Shutdown;
 use warren_platform::sync::lock;
 

@@ -76,7 +76,7 @@ impl Request for TakeImages {
     }
 }
 
-/// Confirms the images, and ends the hold. The response has the homes whose queues did not change between the
+/// Confirms the images, and ends the barrier. The response has the homes whose queues did not change between the
 /// images and their confirmation.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Release {

@@ -1,4 +1,4 @@
-//! Writes rescued messages to backup files, see `cluster/rescue.rs`.
+//! Writes rescued messages to backup files, see `crates/cluster/src/rescue.rs`.
 //!
 //! The folder `rescued` raises an alarm until an operator empties it, because only an operator can find the cause. The
 //! folder `replaced` has the last entries of former leaders, and raises none: after an ordinary failover, their clients
@@ -19,7 +19,7 @@ use warren_broker::queue::SegmentImage;
 use warren_broker::topology::{QueueEntry, Topology};
 use warren_cluster::handle::Cluster;
 use warren_cluster::rescue::Rescue;
-use warren_node::base::hold::{HoldInput, ImageRequest, KeptChunks, ShardImage};
+use warren_node::base::barrier::{BarrierInput, ImageRequest, KeptChunks, ShardImage};
 use warren_node::base::inputs::ShardInput;
 use warren_node::base::shared::Shared;
 use warren_platform::fs::{Existing, File};
@@ -122,7 +122,7 @@ async fn local_sources(shared: &Shared) -> Vec<Source> {
     for shard in shared.queues.local() {
         let (reply, image) = oneshot::channel();
         let request = ImageRequest { excluded: Arc::default(), reply };
-        shard.push(ShardInput::Hold(Box::new(HoldInput::Image(request))));
+        shard.push(ShardInput::Barrier(Box::new(BarrierInput::Image(request))));
         if let Ok(image) = image.await {
             sources.extend(sources_of(image));
         }

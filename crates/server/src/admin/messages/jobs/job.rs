@@ -2,7 +2,8 @@
 //!
 //! Messages to move are claimed in their queue and copied. They are settled only when every target has logged
 //! its copy. A crash therefore leaves a message in its queue, in its targets, or in both, but never in
-//! neither. The order is kept. `queues/routed_transfers.rs` says what happens if only some targets take a message.
+//! neither. The order is kept. `crates/node/src/queues/routed_transfers.rs` says what happens if only some targets take
+//! a message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use warren_broker::queue::{
     is_before_ends,
 };
 use warren_broker::source::Source;
-use warren_node::base::hold::Held;
+use warren_node::base::barrier::Held;
 use warren_node::base::requests::{OperatorRequest, ReplyTo};
 use warren_node::base::shared::Shared;
 use warren_node::queues::routed_transfers::{Arrived, RoutedTransfers};
@@ -237,7 +238,7 @@ impl JobRun<'_> {
         if selected.is_empty() || self.spec.dry_run {
             return Ok(());
         }
-        self.shared.hold.pass(Held::Commits).await;
+        self.shared.barrier.pass(Held::Commits).await;
         let result = self.process(selected).await;
         if matches!(result, Err(Interruption::LeaderMoved)) {
             // The next leader reads this page again.

@@ -5,7 +5,7 @@
 //!
 //! A message may reach some of its targets while another one is full. If it stayed as it is, each further retry would
 //! give the former another copy, with at-least-once dead letters once per second. So it is replaced by one
-//! undeliverable message for each queue that lacks it, see `queues/routed_transfers.rs`.
+//! undeliverable message for each queue that lacks it, see `crates/node/src/queues/routed_transfers.rs`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The short wait at the start of a backup. `admin/messages/backup/begin.rs` explains its stages.
+//! The short wait at the start of a backup. `crates/server/src/admin/messages/backup/begin.rs` explains its stages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ pub enum Held {
 
 /// The present stage on this node.
 #[derive(Debug, Default)]
-pub struct Hold {
+pub struct Barrier {
     stage: AtomicU8,
     changed: Signal,
 }
 
-impl Hold {
+impl Barrier {
     #[inline]
     pub fn holds(&self, work: Held) -> bool {
         self.stage.load(Ordering::Acquire) >= work as u8
@@ -49,9 +49,9 @@ impl Hold {
     }
 }
 
-/// Inputs of shards during a hold.
+/// Inputs of shards during a barrier.
 #[derive(Debug)]
-pub enum HoldInput {
+pub enum BarrierInput {
     Image(ImageRequest),
     /// For groups: responds if this node still leads in this term, when the state of its image is committed.
     Confirm(u64, ReplyTo),

@@ -5,13 +5,13 @@ use super::{Options, default_queue};
 use crate::arguments::Overflow;
 use crate::batch::{Batch, Message};
 use crate::queue::store::Segment;
-use crate::queue::{Charges, Effect, Queue, QueueCommand, Usage};
+use crate::queue::{Effect, Queue, QueueCommand, QuotaStatus, Usage};
 use crate::source::Source;
 
 /// Publishes ten messages with bodies of 100 bytes in one batch. Returns how many the queue accepts.
 fn accepted(options: Options, room_bytes: u64, dead_letters: Option<Usage>) -> u32 {
     let (mut queue, mut effects) = (Queue::new(options, 1000), Vec::new());
-    queue.replace_charges(Some(Charges { room_bytes, dead_letters }));
+    queue.replace_quota(Some(QuotaStatus { room_bytes, dead_letters }));
     queue.apply(
         QueueCommand::Enqueue(Batch::of([message(&[0; 100], 1000); 10]), Source::Publisher),
         1000,

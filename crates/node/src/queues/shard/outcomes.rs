@@ -1,7 +1,7 @@
-//! Carries the outcome of a transaction from the queue that decides it to those that have promised their settlements.
+//! Carries the outcome of a transaction from the queue that decides it to those that have prepared their settlements.
 //!
-//! `promises.rs` of the queue explains the protocol. Each attempt is a short task, and the queues repeat what has failed, so
-//! nothing here needs to survive a change of the leader.
+//! `prepared.rs` of the queue explains the protocol. Each attempt is a short task, and the queues repeat what has
+//! failed, so nothing here needs to survive a change of the leader.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ use crate::queues::commit::RETRY_DELAY;
 pub(super) fn send_outcome(core: &mut Core, id: QueueId, target: QueueId, token: u64) {
     let (shared, mailbox) = (Arc::clone(&core.shared), Arc::clone(&core.mailbox));
     let attempt = async move {
-        sometimes!("a decided transaction has an open promise");
-        let request = QueueRequest::EndPromise { token, is_committed: true };
+        sometimes!("a decided transaction has a prepared participant");
+        let request = QueueRequest::ResolvePrepared { token, is_committed: true };
         let is_logged = is_done_or_deleted(&shared, target, request).await;
         if !is_logged {
             tokio::time::sleep(RETRY_DELAY).await;
@@ -32,13 +32,14 @@ pub(super) fn send_outcome(core: &mut Core, id: QueueId, target: QueueId, token:
     core.log.when_synced(move || drop(task::spawn(attempt)));
 }
 
-/// Ends a promise of the queue `id` if its transaction can no longer succeed.
+/// Requeues what the queue `id` has prepared if the transaction can no longer succeed.
 #[expect(clippy::disallowed_methods, reason = "the question runs in its own task")]
-pub(super) fn ask_for_outcome(core: &Core, id: QueueId, TransactionId { deciding, token }: TransactionId) {
+pub(super) fn ask_for_outcome(core: &Core, id: QueueId, TransactionId { coordinator, token }: TransactionId) {
     let (shared, mailbox) = (Arc::clone(&core.shared), Arc::clone(&core.mailbox));
     task::spawn(async move {
-        if is_done_or_deleted(&shared, deciding, QueueRequest::Abandon(token)).await {
-            mailbox.push(ShardInput::Command(id, QueueCommand::EndPromise { token, is_committed: false }));
+        if is_done_or_deleted(&shared, coordinator, QueueRequest::Abandon(token)).await {
+            mailbox
+                .push(ShardInput::Command(id, QueueCommand::ResolvePrepared { token, is_committed: false }));
         }
     });
 }
@@ -50,7 +51,7 @@ pub(super) fn respond(core: &mut Core, id: QueueId, response: Option<QueueRespon
     core.log.respond_when_synced(reply_to, response.unwrap_or(otherwise));
 }
 
-/// Sends a request to a queue in any place. Returns whether the queue has executed it or no longer exists.
+/// Sends a request to a queue on any node. Returns whether the queue has executed it or no longer exists.
 async fn is_done_or_deleted(shared: &Shared, id: QueueId, request: QueueRequest) -> bool {
     let is_up_to_date = shared.is_up_to_date(shared.clock.now_ms());
     let topology = shared.topology();

@@ -1,28 +1,28 @@
-//! Charges each queue to the account of its vhost, and lets the account limit new messages.
+//! Charges each queue to the quota of its vhost, and lets the quota limit new messages.
 //!
-//! `base/resources/storage_accounts.rs` says what an account contains.
+//! `base/resources/quotas.rs` says what a quota contains.
 
 use std::sync::Arc;
 
 use warren_broker::arguments::Overflow;
 use warren_broker::debug_unreachable;
 use warren_broker::ids::QueueId;
-use warren_broker::queue::{Charges, Queue, Usage};
+use warren_broker::queue::{Queue, QuotaStatus, Usage};
 use warren_broker::source::{Source, Storage};
 
 use super::Slot;
 use super::core::Core;
 use super::dead_letters::Transfers;
 use crate::base::refused_publishes::RefusalReason;
-use crate::base::resources::storage_accounts::Account;
+use crate::base::resources::quotas::Quota;
 
 /// A queue is measured again when its size or its length may have changed by one part in this number. So the work for
 /// each message does not grow with the queue.
 const MEASURED_PARTS: u64 = 16;
 
-/// The part of one queue in the account of its vhost. It ends when the queue is deleted or gets another leader.
-pub(super) struct Meter {
-    pub(super) account: Arc<Account>,
+/// The part of one queue in the quota of its vhost. It ends when the queue is deleted or gets another leader.
+pub(super) struct QuotaUsage {
+    pub(super) quota: Arc<Quota>,
     /// The last measurement, and all records that have arrived since then.
     charged_bytes: u64,
     measured_bytes: u64,
@@ -30,14 +30,14 @@ pub(super) struct Meter {
     measured_growth: (u64, u64),
 }
 
-impl Meter {
-    pub(super) fn new(account: Arc<Account>) -> Self {
-        Self { account, charged_bytes: 0, measured_bytes: 0, measured_growth: (0, 0) }
+impl QuotaUsage {
+    pub(super) fn new(quota: Arc<Quota>) -> Self {
+        Self { quota, charged_bytes: 0, measured_bytes: 0, measured_growth: (0, 0) }
     }
 
     #[inline]
     pub(super) fn update(&mut self, queue: &Queue) {
-        if self.account.limit_bytes().is_none() {
+        if self.quota.limit_bytes().is_none() {
             return;
         }
         let ((count, appended_bytes), (count_then, appended_then)) = (queue.growth(), self.measured_growth);
@@ -58,11 +58,11 @@ impl Meter {
     }
 
     fn charge(&mut self, bytes: u64) {
-        self.account.queue_changed(std::mem::replace(&mut self.charged_bytes, bytes), bytes);
+        self.quota.queue_changed(std::mem::replace(&mut self.charged_bytes, bytes), bytes);
     }
 }
 
-impl Drop for Meter {
+impl Drop for QuotaUsage {
     fn drop(&mut self) {
         self.charge(0);
     }
@@ -72,17 +72,17 @@ impl Slot {
     /// Returns the stored bytes. A queue that has stopped keeps its last size.
     pub(super) fn measure(&mut self) -> u64 {
         if !self.is_stopped {
-            self.meter.measure(&self.queue);
+            self.usage.measure(&self.queue);
         }
-        self.meter.charged_bytes
+        self.usage.charged_bytes
     }
 
     /// Hands the waiting dead letters of a deleted queue to the shared ones. If that were left to the next count, each queue
     /// that a tenant declares until then would get a new allowance.
     pub(super) fn share_dead_letters(&self, steady_ms: u64) {
         if self.entry.settings.is_at_least_once {
-            let own = self.meter.account.waiting(Some(&self.entry.name));
-            self.meter.account.add_waiting(None, own, steady_ms);
+            let own = self.usage.quota.waiting(Some(&self.entry.name));
+            self.usage.quota.add_waiting(None, own, steady_ms);
         }
     }
 
@@ -94,41 +94,46 @@ impl Slot {
     }
 }
 
-pub(super) fn replace(core: &mut Core, id: QueueId, charges: Option<Charges>) -> Option<Charges> {
-    core.slots.get_mut(&id)?.queue.replace_charges(charges)
+pub(super) fn replace(core: &mut Core, id: QueueId, quota: Option<QuotaStatus>) -> Option<QuotaStatus> {
+    core.slots.get_mut(&id)?.queue.replace_quota(quota)
 }
 
-/// Returns `None` if no account limits these messages.
+/// Returns `None` if no quota limits these messages.
 #[inline(always)]
-pub(super) fn of_queue(core: &Core, transfers: &Transfers, id: QueueId, source: Source) -> Option<Charges> {
+pub(super) fn of_queue(
+    core: &Core,
+    transfers: &Transfers,
+    id: QueueId,
+    source: Source,
+) -> Option<QuotaStatus> {
     let slot = core.slots.get(&id).filter(|slot| slot.takes_commands())?;
-    let account = &slot.meter.account;
+    let quota = &slot.usage.quota;
     let room_bytes = match source.rules().storage {
-        Storage::New => account.room_bytes(),
+        Storage::New => quota.room_bytes(),
         Storage::Stored => u64::MAX,
         Storage::Copied | Storage::Moved | Storage::Admitted => return None,
     };
     if !slot.limits_dead_letters() {
-        return (room_bytes != u64::MAX).then_some(Charges { room_bytes, dead_letters: None });
+        return (room_bytes != u64::MAX).then_some(QuotaStatus { room_bytes, dead_letters: None });
     }
-    let waiting = account.waiting(Some(&slot.entry.name));
+    let waiting = quota.waiting(Some(&slot.entry.name));
     // With `drop-head`, each publish to a full queue causes a dead letter. That is no reason to refuse while they arrive.
     let is_failing = waiting.messages > 0 || transfers.is_blocked(id);
     let in_flight = if is_failing { slot.queue.dead_letters_in_flight() } else { Usage::default() };
-    let is_used_up = account.is_used_up(&slot.entry, waiting.combine(in_flight, u64::max));
-    Some(Charges { room_bytes: if is_used_up { 0 } else { room_bytes }, dead_letters: Some(waiting) })
+    let is_used_up = quota.is_used_up(&slot.entry, waiting.combine(in_flight, u64::max));
+    Some(QuotaStatus { room_bytes: if is_used_up { 0 } else { room_bytes }, dead_letters: Some(waiting) })
 }
 
-/// Counts and logs publishes that a queue has refused. `has_no_room` is the result of [`Self::with_charges`].
+/// Counts and logs publishes that a queue has refused. `has_no_room` is the result of `Shard::with_quota`.
 pub(super) fn count_rejected(core: &Core, id: QueueId, count: u64, has_no_room: bool) {
     let Some(slot) = core.slots.get(&id) else {
         return debug_unreachable!("only an existing queue refuses messages");
     };
-    let (entry, account) = (&slot.entry, &slot.meter.account);
-    let own = || account.waiting(Some(&entry.name));
+    let (entry, quota) = (&slot.entry, &slot.usage.quota);
+    let own = || quota.waiting(Some(&entry.name));
     let rejects = entry.settings.overflow != Overflow::DropHead;
     let has_waiting = slot.limits_dead_letters() && (has_no_room || rejects && own().messages > 0);
-    let reason = if has_no_room && (account.room_bytes() == 0 || !has_waiting) {
+    let reason = if has_no_room && (quota.room_bytes() == 0 || !has_waiting) {
         RefusalReason::VhostFull
     } else if has_waiting {
         RefusalReason::DeadLettersWaiting
@@ -142,5 +147,5 @@ pub(super) fn count_rejected(core: &Core, id: QueueId, count: u64, has_no_room: 
 
 /// Whether the vhost of a queue has room for more than one copy of a message that leaves it.
 pub(super) fn may_copy(core: &Core, id: QueueId) -> bool {
-    core.slots.get(&id).is_none_or(|slot| slot.meter.account.room_for_copies_bytes() > 0)
+    core.slots.get(&id).is_none_or(|slot| slot.usage.quota.room_for_copies_bytes() > 0)
 }

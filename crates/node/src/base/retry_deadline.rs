@@ -9,7 +9,7 @@
 //! - A queue is being migrated, and its successor does not know yet whether it is empty.
 //! - This node is not up to date, so it may lack a new queue, exchange, user or permission.
 //!
-//! Such a request fails with a [temporary](AmqpError::temporary) error. A connection repeats it until its [`Patience`]
+//! Such a request fails with a [temporary](AmqpError::temporary) error. A connection repeats it until its [`RetryDeadline`]
 //! ends, and only then closes with 541, after which clients connect again. The HTTP API answers 503 at once.
 
 use std::time::Duration;
@@ -24,8 +24,9 @@ use super::shutdown::shutdown_error;
 use crate::base::clock::Clock;
 use crate::base::shutdown::Shutdown;
 
-/// Longer than it takes to elect a leader and to declare a silent node down (`metadata/node_monitor.rs`).
-pub(crate) const PATIENCE_MS: u64 = 15_000;
+/// Longer than it takes to elect a leader and to declare a silent node down
+/// (`crates/cluster/src/metadata/node_monitor.rs`).
+pub(crate) const RETRY_DEADLINE_MS: u64 = 15_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time in which another node usually deletes the exclusive queues of a connection that has ended. Only that node knows
 /// of the end, and the client may be back through this one sooner.
@@ -33,12 +34,12 @@ const REMOTE_DELETION_TIME: Duration = Duration::from_millis(250);
 
 /// Limits the attempts for one request.
 #[derive(Default)]
-pub(crate) struct Patience {
+pub(crate) struct RetryDeadline {
     /// Steady time. Set by the first failure.
     until_ms: Option<u64>,
 }
 
-impl Patience {
+impl RetryDeadline {
     /// Waits for the next attempt after one has failed with `error`.
     ///
     /// # Errors
@@ -50,7 +51,7 @@ impl Patience {
         error: AmqpError,
     ) -> Result<(), AmqpError> {
         let now_ms = clock.steady_ms();
-        if !error.is_temporary || now_ms >= *self.until_ms.get_or_insert(now_ms + PATIENCE_MS) {
+        if !error.is_temporary || now_ms >= *self.until_ms.get_or_insert(now_ms + RETRY_DEADLINE_MS) {
             return Err(error);
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -76,9 +77,9 @@ impl Shared {
         }
     }
 
-    /// Like [`Self::up_to_date`], but fails with a temporary error when the patience of a request would end.
+    /// Like [`Self::up_to_date`], but fails with a temporary error when the retry deadline of a request would pass.
     pub(crate) async fn catch_up(&self) -> Result<(), AmqpError> {
-        let result = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), self.up_to_date()).await;
+        let result = tokio::time::timeout(Duration::from_millis(RETRY_DEADLINE_MS), self.up_to_date()).await;
         result.unwrap_or_else(|_| Err(AmqpError::temporary(OUTDATED)))
     }
 

@@ -1,6 +1,6 @@
-//! The storage that each vhost is charged for. Everything that may refuse a message for that asks an [`Account`].
+//! The storage that each vhost is charged for. Everything that may refuse a message for that asks a [`Quota`].
 //!
-//! An account has two parts:
+//! A quota has two parts:
 //!
 //! - **Stored bytes** of all queues of the vhost, including the internal ones, if it has the limit `max-stored-bytes`.
 //! - **Waiting messages** in the vhost's at-least-once queue, which itself drops and refuses nothing. Each counts against
@@ -8,9 +8,9 @@
 //!   as those of deleted queues and the missing copies of jobs. They count against the limits of operator policies.
 //!   Otherwise a tenant would get a new allowance with each new queue.
 //!
-//! The shards of this node keep their part up to date (`queues/shard/charges.rs`). A task adds the queues on other nodes
-//! and counts the waiting messages, about once per second (`admin/storage.rs`). Nothing of an account is durable: it
-//! follows from the queues, so it is the same after a restart or an election.
+//! The shards of this node keep their part up to date (`queues/shard/quota.rs`). A task adds the queues on other nodes
+//! and counts the waiting messages, about once per second (`crates/server/src/admin/storage.rs`). Nothing of a quota is
+//! durable: it follows from the queues, so it is the same after a restart or an election.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,36 +30,36 @@ const NO_LIMIT: u64 = u64::MAX;
 const COPIES_FACTOR: u64 = 2;
 /// A waiting message is expected in its queue this long after a shard has sent it.
 const ARRIVAL_MS: u64 = 1000;
-/// The waiting messages of this time share one entry in [`Charge::recent`].
+/// The waiting messages of this time share one entry in [`WaitingUsage::recent`].
 const RECENT_STEP_MS: u64 = 250;
 
-/// The accounts of all vhosts on this node.
+/// The quotas of all vhosts on this node.
 #[derive(Debug, Default)]
-pub struct StorageAccounts {
-    by_vhost: Mutex<Map<Arc<str>, Arc<Account>>>,
+pub struct Quotas {
+    by_vhost: Mutex<Map<Arc<str>, Arc<Quota>>>,
     /// Wakes the task that measures the queues.
     pub limit_changed: Notify,
 }
 
-impl StorageAccounts {
-    pub fn of(&self, vhost: &Arc<str>) -> Arc<Account> {
+impl Quotas {
+    pub fn of(&self, vhost: &Arc<str>) -> Arc<Quota> {
         Arc::clone(lock(&self.by_vhost).entry(Arc::clone(vhost)).or_default())
     }
 
-    /// Takes over the limits of the vhosts, and removes the accounts of deleted ones.
+    /// Takes over the limits of the vhosts, and removes the quotas of deleted ones.
     pub fn set_limits(&self, topology: &Topology) {
-        let mut accounts = lock(&self.by_vhost);
+        let mut quotas = lock(&self.by_vhost);
         for vhost in topology.vhosts() {
-            accounts.entry(vhost).or_default();
+            quotas.entry(vhost).or_default();
         }
-        accounts.retain(|vhost, account| {
+        quotas.retain(|vhost, quota| {
             let settings = topology.vhost_settings(vhost);
             let limit = settings.and_then(|settings| settings.limits.max_stored_bytes).unwrap_or(NO_LIMIT);
-            if account.limit_bytes.swap(limit, Ordering::Relaxed) != limit {
+            if quota.limit_bytes.swap(limit, Ordering::Relaxed) != limit {
                 self.limit_changed.notify_one();
             }
-            // A queue that still has the account must share it with all later ones.
-            settings.is_some() || Arc::strong_count(account) > 1
+            // A queue that still has the quota must share it with all later ones.
+            settings.is_some() || Arc::strong_count(quota) > 1
         });
     }
 }
@@ -71,23 +71,23 @@ pub fn charged_queue(topology: &Topology, vhost: &str, source: &ObjectName) -> O
 }
 
 #[derive(Debug)]
-pub struct Account {
+pub struct Quota {
     limit_bytes: AtomicU64,
     /// Stored bytes of the queues that this node leads, and of all others.
     here_bytes: AtomicU64,
     elsewhere_bytes: AtomicU64,
     /// By [`charged_queue`].
-    waiting: Mutex<Map<Option<Arc<str>>, Charge>>,
+    waiting: Mutex<Map<Option<Arc<str>>, WaitingUsage>>,
 }
 
 #[derive(Debug, Default)]
-struct Charge {
+struct WaitingUsage {
     usage: Usage,
     /// Messages of this node that the last count may lack, with the steady time by which they were sent.
     recent: VecDeque<(u64, Usage)>,
 }
 
-impl Default for Account {
+impl Default for Quota {
     fn default() -> Self {
         Self {
             limit_bytes: NO_LIMIT.into(),
@@ -98,7 +98,7 @@ impl Default for Account {
     }
 }
 
-impl Account {
+impl Quota {
     #[inline]
     pub fn limit_bytes(&self) -> Option<u64> {
         Some(self.limit_bytes.load(Ordering::Relaxed)).filter(|limit| *limit != NO_LIMIT)
@@ -184,13 +184,13 @@ mod tests {
 
     #[test]
     fn a_waiting_message_counts_at_once_and_once_until_a_later_count_lacks_it() {
-        let (account, usage) = (Account::default(), |messages| Usage { messages, bytes: messages * 10 });
+        let (quota, usage) = (Quota::default(), |messages| Usage { messages, bytes: messages * 10 });
         let after_count = |messages, at_ms| {
-            account.set_waiting(&[(None, usage(messages))].into_iter().collect(), at_ms);
-            account.waiting(None)
+            quota.set_waiting(&[(None, usage(messages))].into_iter().collect(), at_ms);
+            quota.waiting(None)
         };
         assert_eq!(after_count(5, 0), usage(5));
-        account.add_waiting(None, usage(2), 10_000);
+        quota.add_waiting(None, usage(2), 10_000);
         assert_eq!(after_count(5, 9_000), usage(7));
         assert_eq!(after_count(7, 10_500), usage(7));
         assert_eq!(after_count(1, 10_600), usage(3));
@@ -199,11 +199,11 @@ mod tests {
 
     #[test]
     fn copies_have_room_after_new_messages_have_none() {
-        let account = Account { limit_bytes: 100.into(), ..Account::default() };
-        account.queue_changed(0, 90);
-        account.queue_changed(90, 70);
-        assert_eq!((account.room_bytes(), account.room_for_copies_bytes()), (30, 130));
-        account.set_elsewhere_bytes(50);
-        assert_eq!((account.room_bytes(), account.room_for_copies_bytes()), (0, 80));
+        let quota = Quota { limit_bytes: 100.into(), ..Quota::default() };
+        quota.queue_changed(0, 90);
+        quota.queue_changed(90, 70);
+        assert_eq!((quota.room_bytes(), quota.room_for_copies_bytes()), (30, 130));
+        quota.set_elsewhere_bytes(50);
+        assert_eq!((quota.room_bytes(), quota.room_for_copies_bytes()), (0, 80));
     }
 }

@@ -8,22 +8,25 @@ use super::together::{forwards, settling};
 use crate::arguments::StreamStart;
 use crate::batch::Batch;
 use crate::ids::QueueId;
-use crate::queue::transactions::promises::QUESTION_DELAY_MS;
+use crate::queue::transactions::prepared::QUESTION_DELAY_MS;
 use crate::queue::{
     CommitPart, CommitSettlement, Effect, Forwards, PartRefusal, QueueCommand, Settlement, TransactionId,
 };
 
-const TRANSACTION: TransactionId = TransactionId { deciding: QueueId(1), token: 5 };
+const TRANSACTION: TransactionId = TransactionId { coordinator: QueueId(1), token: 5 };
 
-fn promise(stored: &mut StoredQueue, settlement: CommitSettlement) {
-    let part =
-        CommitPart { settlements: vec![settlement], promised_to: Some(TRANSACTION), ..CommitPart::default() };
+fn prepare(stored: &mut StoredQueue, settlement: CommitSettlement) {
+    let part = CommitPart {
+        settlements: vec![settlement],
+        prepares_for: Some(TRANSACTION),
+        ..CommitPart::default()
+    };
     let reserved = stored.reserve(part, Forwards::default()).unwrap();
     stored.finish_commit(reserved);
 }
 
 #[test]
-fn a_promised_job_waits_for_its_outcome_without_its_worker_and_its_leader() {
+fn a_prepared_job_waits_for_its_outcome_without_its_worker_and_its_leader() {
     for (is_stream, is_committed) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut stored = partition(is_stream);
         stored.publish((0..2).map(Numbered::new));
@@ -34,7 +37,7 @@ fn a_promised_job_waits_for_its_outcome_without_its_worker_and_its_leader() {
             settlements: vec![settling(job, Settlement::Ack, is_stream)],
             ..CommitPart::default()
         };
-        promise(&mut stored, part.settlements[0].clone());
+        prepare(&mut stored, part.settlements[0].clone());
         for incident in [Incident::Crash, Incident::Checkpoint, Incident::Checkpoint, Incident::Crash] {
             stored.undergo(incident);
         }
@@ -45,7 +48,7 @@ fn a_promised_job_waits_for_its_outcome_without_its_worker_and_its_leader() {
         (0..2).for_each(|_| stored.wait(QUESTION_DELAY_MS));
         assert_eq!(stored.other_effects, [TRANSACTION; 2].map(Effect::AskForOutcome));
         assert!(stored.received.is_empty());
-        stored.apply(QueueCommand::EndPromise { token: TRANSACTION.token, is_committed });
+        stored.apply(QueueCommand::ResolvePrepared { token: TRANSACTION.token, is_committed });
         assert_eq!(stored.drain(), Vec::from_iter(u64::from(is_committed)..2));
     }
 }
@@ -64,7 +67,7 @@ fn a_transaction_that_arrives_after_the_question_is_refused() {
 }
 
 #[test]
-fn a_decision_stands_and_is_repeated_until_the_promise_has_ended() {
+fn a_decision_stands_and_is_repeated_until_the_participant_has_logged_it() {
     let (mut stored, target, token) = (partition(false), QueueId(2), TRANSACTION.token);
     assert!(decide(&mut stored));
     stored.undergo(Incident::Crash);
@@ -77,13 +80,13 @@ fn a_decision_stands_and_is_repeated_until_the_promise_has_ended() {
 }
 
 #[test]
-fn an_operator_cannot_take_a_promised_job() {
+fn an_operator_cannot_take_a_prepared_job() {
     let mut stored = partition(false);
     stored.publish([Numbered::new(0)]);
     join(&mut stored, 1, 0);
     let job = stored.received[0];
     (0..5).for_each(|_| stored.apply(QueueCommand::Settle(Settlement::Requeue, 1, vec![(job.seq, 1)])));
-    promise(&mut stored, settling(job, Settlement::Ack, false));
+    prepare(&mut stored, settling(job, Settlement::Ack, false));
     assert!(stored.queue.claim(&[job.seq]).is_empty());
 }
 
@@ -94,9 +97,9 @@ fn an_unnamed_consumer_returns_to_a_stream_with_its_whole_prefetch() {
     stored.consume(1, 1, Some(from(StreamStart::Offset(0))));
     stored.wait(0);
     let settlement = settling(stored.received[0], Settlement::Ack, false);
-    promise(&mut stored, settlement);
+    prepare(&mut stored, settlement);
     stored.undergo(Incident::Crash);
     stored.consume(1, 1, Some(from(StreamStart::Offset(1))));
-    stored.apply(QueueCommand::EndPromise { token: TRANSACTION.token, is_committed: true });
+    stored.apply(QueueCommand::ResolvePrepared { token: TRANSACTION.token, is_committed: true });
     assert_eq!(stored.drain(), [1]);
 }

@@ -1,7 +1,7 @@
 //! Storage outside a queue that counts against it, and the storage of the queue that counts against its vhost.
 //!
-//! The caller keeps the accounts, because they concern many queues. It passes [`Charges`] to the queue before new
-//! messages, and the gate in `admission` applies them.
+//! The caller keeps the quotas, because they concern many queues. It passes a [`QuotaStatus`] to the queue before new
+//! messages, and the gate in `admission` applies it.
 
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +42,7 @@ impl Usage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Charges {
+pub struct QuotaStatus {
     /// The queue refuses new messages once their records have used this up. The last one may be larger than the rest, so
     /// that a refusal always means that a limit is reached.
     pub room_bytes: u64,
@@ -51,12 +51,13 @@ pub struct Charges {
     pub dead_letters: Option<Usage>,
 }
 
-/// Sets the charges for the next commands.
-pub(in crate::queue) fn replace_charges(core: &mut Core, charges: Option<Charges>) -> Option<Charges> {
-    std::mem::replace(core.states.charges_mut(), charges.map(Box::new)).map(|before| *before)
+/// Sets the quota for the next commands.
+pub(in crate::queue) fn replace_quota(core: &mut Core, quota: Option<QuotaStatus>) -> Option<QuotaStatus> {
+    std::mem::replace(core.states.quota_mut(), quota.map(Box::new)).map(|before| *before)
 }
 
-/// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages in any state, those of transactions, message IDs, and the names of producers and stream consumers.
+/// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages
+/// in any state, those of transactions, message IDs, and the names of producers and stream consumers.
 pub(in crate::queue) fn stored_bytes(core: &Core) -> u64 {
     let store = &core.states.store;
     let names = match store.has_tables() {
@@ -83,17 +84,17 @@ pub(in crate::queue) fn dead_letters_in_flight(core: &Core) -> Usage {
 /// Those in flight count too, or a burst with a time to live of 0 would pass before the first had arrived. A message
 /// is in both places for a moment, so the larger number applies and not the sum.
 pub(in crate::queue) fn charged_dead_letters(core: &Core) -> Usage {
-    let waiting = core.states.limits().charges().and_then(|charges| charges.dead_letters);
+    let waiting = core.states.limits().quota().and_then(|quota| quota.dead_letters);
     waiting.map_or_else(Usage::default, |waiting| waiting.combine(dead_letters_in_flight(core), u64::max))
 }
 
-/// Returns how many bytes of new records the charges allow.
+/// Returns how many bytes of new records the quota allows.
 pub(in crate::queue) fn room_bytes(core: &Core) -> u64 {
-    core.states.limits().charges().map_or(u64::MAX, |charges| charges.room_bytes)
+    core.states.limits().quota().map_or(u64::MAX, |quota| quota.room_bytes)
 }
 
 pub(in crate::queue) fn use_room(core: &mut Core, bytes: usize) {
-    if let Some(charges) = core.states.charges_mut() {
-        charges.room_bytes = charges.room_bytes.saturating_sub(bytes as u64);
+    if let Some(quota) = core.states.quota_mut() {
+        quota.room_bytes = quota.room_bytes.saturating_sub(bytes as u64);
     }
 }
