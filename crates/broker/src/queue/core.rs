@@ -19,6 +19,7 @@ use super::store::Change;
 use super::transactions::commits::PendingCommit;
 use super::{DeathReason, Effect, MemoryPressure, Options, QueueCounts};
 
+/// Everything in a queue except its kind.
 #[derive(Debug, Default)]
 pub(super) struct Core {
     pub(super) options: Options,
@@ -94,8 +95,8 @@ impl Core {
             ready: self.states.ready(),
             delayed: self.states.retries().len(),
             unacked: self.states.unacked(),
-            // Messages in a retry delay are also withheld.
             pending_commits: self.states.store.tables().forward_numbers(),
+            // Messages in a retry delay are also withheld.
             dead_lettering: (self.states.withheld().len() as u64).saturating_sub(self.states.retries().len()),
             consumers: u32::try_from(self.consumers.len()).unwrap_or(u32::MAX),
             is_starved: self.states.ready() == 0 && !self.options.paused && self.consumers.has_own_demand(),
@@ -131,6 +132,7 @@ impl Core {
     }
 
     /// Whether publishers should wait, because messages above a limit arrive faster than they can be dead-lettered.
+    #[inline]
     pub(super) fn is_outpaced(&self) -> bool {
         self.is_enforcing_limits && self.options.dead_letters && self.states.has_excess()
     }

@@ -326,6 +326,7 @@ impl Queue {
 
     /// Whether publishers should wait, because messages above a limit arrive faster than they can be dead-lettered.
     #[must_use]
+    #[inline]
     pub fn is_outpaced(&self) -> bool {
         self.core.is_outpaced()
     }
@@ -384,6 +385,7 @@ impl Queue {
 
     /// Returns the approximate memory for message IDs.
     #[must_use]
+    #[inline]
     pub fn id_bytes(&self) -> usize {
         duplicates::id_bytes(&self.core)
     }

@@ -104,6 +104,7 @@ impl<'a> Field<'a> {
 
     /// Returns the value of a long string if it is UTF-8.
     #[must_use]
+    #[inline]
     pub fn as_str(&self) -> Option<&'a str> {
         if self.kind != b'S' {
             return None;
@@ -113,17 +114,20 @@ impl<'a> Field<'a> {
 
     /// Returns the bytes of a long string or byte array.
     #[must_use]
+    #[inline]
     pub fn as_bytes(&self) -> Option<&'a [u8]> {
         if matches!(self.kind, b'S' | b'x') { self.value.get(4..) } else { None }
     }
 
     /// Returns the value of an integer of any width.
     #[must_use]
+    #[inline]
     pub fn as_i64(&self) -> Option<i64> {
         integer(self.kind, self.value)
     }
 
     /// Returns the items of an array as type code and value, up to the first error; nothing for other types.
+    #[inline]
     pub fn items(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
         let raw = if self.kind == b'A' { self.value.get(4..) } else { None };
         let mut reader = Reader::new(raw.unwrap_or_default());
@@ -131,11 +135,13 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the raw tables among the items of an array.
+    #[inline]
     pub fn tables(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.items().filter(|(kind, _)| *kind == b'F').filter_map(|(_, item)| item.get(4..))
     }
 
     /// Returns the long strings among the items of an array, such as the routing keys in `CC`.
+    #[inline]
     pub fn strings(self) -> impl Iterator<Item = &'a [u8]> {
         self.items().filter(|(kind, _)| *kind == b'S').filter_map(|(_, item)| item.get(4..))
     }

@@ -24,12 +24,14 @@ pub fn to_field_table(raw: &[u8]) -> Result<FieldTable, TableError> {
 }
 
 /// Appends a field to a raw table.
+#[inline]
 pub fn put_field(out: &mut Vec<u8>, name: &[u8], value: &AMQPValue) {
     put_short_str(out, name);
     put_value(out, value);
 }
 
 /// Appends a field of another raw table.
+#[inline]
 pub fn put_raw(out: &mut Vec<u8>, field: &Field<'_>) {
     put_short_str(out, field.name);
     out.push(field.kind);
