@@ -18,14 +18,14 @@ pub fn delay_ms(headers: &[u8]) -> Option<u64> {
     u64::try_from(delay_ms).ok().filter(|delay_ms| *delay_ms > 0)
 }
 
-/// Returns the message for the delay queue. Its due time is the end of the delay. It is always persistent, as
+/// Returns the message for the waiting queue. Its due time is the end of the delay. It is always persistent, as
 /// in the plugin. Its `expiration` starts when the delay ends.
 #[must_use]
 pub fn delay_message<'a>(message: &Message<'a>, delay_ms: u64) -> Message<'a> {
     Message { due_at_ms: Some(time_after(message.enqueued_ms, delay_ms)), persistent: true, ..*message }
 }
 
-/// Returns a dead letter or a committed half message for the delay queue, with the delay that its header asks for.
+/// Returns a dead letter or a committed half message for the waiting queue, with the delay that its header asks for.
 #[must_use]
 pub fn delay_transferred<'a>(message: &Message<'a>, is_at_least_once: bool) -> Message<'a> {
     let role = if is_at_least_once { Role::AtLeastOnce } else { message.role };

@@ -43,7 +43,7 @@ pub struct ExchangeEntry {
     /// The routing type. For a delayed exchange this is its `x-delayed-type`.
     pub kind: ExchangeKind,
     /// The internal queue that stores delayed messages, for exchanges of the type `x-delayed-message`.
-    pub delay_queue: Option<Arc<QueueEntry>>,
+    pub waiting_queue: Option<Arc<QueueEntry>>,
     /// The internal queue that stores half messages, if the exchange is or was transactional.
     pub half_queue: Option<Arc<QueueEntry>>,
     /// Whether a policy has the key `trace`.
@@ -82,7 +82,7 @@ impl ExchangeEntry {
         Self {
             name: name.into(),
             kind,
-            delay_queue: None,
+            waiting_queue: None,
             half_queue: None,
             is_traced: false,
             durable: true,
@@ -105,7 +105,7 @@ impl ExchangeEntry {
     /// Returns the type as declared.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
-        if self.delay_queue.is_some() { DELAYED } else { self.kind.name() }
+        if self.waiting_queue.is_some() { DELAYED } else { self.kind.name() }
     }
 
     /// Applies other policies. Returns whether cached routes have become invalid.
@@ -132,7 +132,7 @@ impl ExchangeEntry {
 
     /// Returns the internal queues of all kinds.
     pub(super) fn own_queues(&self) -> impl Iterator<Item = &Arc<QueueEntry>> {
-        self.delay_queue.iter().chain(&self.half_queue)
+        self.waiting_queue.iter().chain(&self.half_queue)
     }
 
     /// Returns the rows of the exchange and its internal queues; the exchange comes first.
@@ -150,7 +150,10 @@ impl ExchangeEntry {
             auto_delete: self.auto_delete,
             ends_without_bindings: self.ends_without_bindings,
             internal: self.internal,
-            delay_queue: self.delay_queue.as_ref().map(|queue| (queue.id, queues.persisted_home(queue.home))),
+            waiting_queue: self
+                .waiting_queue
+                .as_ref()
+                .map(|queue| (queue.id, queues.persisted_home(queue.home))),
             arguments: self.arguments.clone(),
         }
     }
@@ -204,14 +207,14 @@ impl Vhost {
             ExchangeEntry { durable, auto_delete, internal, ..ExchangeEntry::new(name, kind, arguments) };
         if delayed {
             let (id, home) = queues.place_next(true, requesting_node, &mut changes);
-            exchange.delay_queue =
+            exchange.waiting_queue =
                 Some(queues.add_exchange_queue(QueueRole::Delayed, id, home, &self.name, &exchange));
         }
         exchange.set_effective_policy(self.policies.effective(ObjectKind::Exchange, name));
         if self.policies.may_need_half_queue(&exchange) {
             exchange.create_half_queue(&self.name, requesting_node, queues, &mut changes);
         }
-        let queue = exchange.delay_queue.clone();
+        let queue = exchange.waiting_queue.clone();
         let new_queues = exchange.own_queues().cloned().collect();
         changes.extend(exchange.rows(&self.name, queues).map(Change::Put));
         self.object_bytes += exchange_bytes(&exchange);
@@ -289,7 +292,7 @@ fn check_equivalence(
     compare_property("internal", current.internal, declaration.internal, object)?;
     let compare = |name: &str| compare_argument(name, &current.arguments, &declaration.arguments, object);
     compare(ALTERNATE)?;
-    if current.delay_queue.is_some() && declaration.arguments.contains_key(DELAYED_TYPE) {
+    if current.waiting_queue.is_some() && declaration.arguments.contains_key(DELAYED_TYPE) {
         compare(DELAYED_TYPE)?;
     }
     if current.kind == ExchangeKind::FederationUpstream {

@@ -280,7 +280,7 @@ fn note(
         "The exchange has no bindings.".to_owned()
     } else if exchange.internal && *exchange.name == *query.exchange {
         "The exchange is internal, so clients cannot publish to it.".to_owned()
-    } else if let Some(delay_ms) = exchange.delay_queue.as_ref().and_then(|_| delay::delay_ms(headers)) {
+    } else if let Some(delay_ms) = exchange.waiting_queue.as_ref().and_then(|_| delay::delay_ms(headers)) {
         format!("The message waits here for {} first.", readable::duration(delay_ms))
     } else if exchange.kind == ExchangeKind::FederationUpstream && is_unmatched {
         "The message has made its hops, or has been at the site behind this federation link.".to_owned()

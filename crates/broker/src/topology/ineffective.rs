@@ -200,7 +200,7 @@ impl ExchangeEntry {
         let transactions =
             self.half_queue.as_ref().and_then(|queue| queue.settings.features().transactions.as_ref());
         let requirements: [Requirement; 3] = [
-            (&["x-delayed-type"], self.delay_queue.is_some(), "the exchange type x-delayed-message"),
+            (&["x-delayed-type"], self.waiting_queue.is_some(), "the exchange type x-delayed-message"),
             (
                 &["hash-header", "hash-property"],
                 self.kind == ExchangeKind::ConsistentHash,

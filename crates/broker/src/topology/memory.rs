@@ -100,7 +100,7 @@ pub(super) fn queue_bytes(queue: &QueueEntry) -> usize {
 
 /// Includes the internal queues that follow from the declaration, so the result never changes.
 pub(super) fn exchange_bytes(exchange: &ExchangeEntry) -> usize {
-    let queues = usize::from(exchange.delay_queue.is_some())
+    let queues = usize::from(exchange.waiting_queue.is_some())
         + usize::from(exchange.arguments.contains_key(CHECK_QUEUE));
     EXCHANGE_BYTES + exchange.name.len() + 2 * arguments_bytes(&exchange.arguments) + queues * QUEUE_BYTES
 }

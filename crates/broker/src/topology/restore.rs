@@ -100,13 +100,13 @@ impl Topology {
                 auto_delete,
                 ends_without_bindings,
                 internal,
-                delay_queue,
+                waiting_queue,
                 arguments,
             } => {
                 let exchange = ExchangeEntry::new(&name, kind, arguments);
                 let exchange =
                     ExchangeEntry { durable, auto_delete, ends_without_bindings, internal, ..exchange };
-                self.restore_exchange(&vhost, exchange, delay_queue)?;
+                self.restore_exchange(&vhost, exchange, waiting_queue)?;
             }
             Row::Queue {
                 id,
@@ -178,18 +178,18 @@ impl Topology {
         &mut self,
         vhost: &str,
         mut exchange: ExchangeEntry,
-        delay_queue: Option<(QueueId, Option<Home>)>,
+        waiting_queue: Option<(QueueId, Option<Home>)>,
     ) -> Result<(), Reason> {
         if self.exchange(vhost, &exchange.name).is_some() {
             return Err("it exists already".into());
         }
-        if delay_queue.is_some_and(|(id, _)| self.queues.get(id).is_some()) {
+        if waiting_queue.is_some_and(|(id, _)| self.queues.get(id).is_some()) {
             return Err("the ID of its internal queue is in use".into());
         }
         let vhost = self.vhosts.get_mut(vhost).ok_or_else(|| errors::no_vhost(vhost))?;
-        if let Some((id, home)) = delay_queue {
+        if let Some((id, home)) = waiting_queue {
             let home = self.queues.restore_home(id, home, true);
-            exchange.delay_queue =
+            exchange.waiting_queue =
                 Some(self.queues.add_exchange_queue(QueueRole::Delayed, id, home, &vhost.name, &exchange));
         }
         vhost.object_bytes += exchange_bytes(&exchange);

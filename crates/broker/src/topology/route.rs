@@ -47,9 +47,9 @@ pub struct RouteInfo {
     pub is_cacheable: bool,
     /// Internal queues in which delayed exchanges store the message until its delay ends. They are not part
     /// of the targets.
-    pub delay_queues: Vec<TargetQueue>,
-    /// The delay queue of the exchange that the message is published to, whether the message is delayed or not.
-    pub own_delay_queue: Option<TargetQueue>,
+    pub waiting_queues: Vec<TargetQueue>,
+    /// The waiting queue of the exchange that the message is published to, whether the message is delayed or not.
+    pub own_waiting_queue: Option<TargetQueue>,
     /// Whether an exchange on the route is traced; for the default exchange, a queue.
     pub is_traced: bool,
     /// Whether a federation link wants the message, but it has made its hops or has been at that site.
@@ -85,7 +85,7 @@ impl Topology {
         if exchange.internal && !query.allow_internal {
             return Err(RouteError::InternalExchange);
         }
-        walk.info.own_delay_queue = exchange.delay_queue.as_ref().map(|queue| queue.target());
+        walk.info.own_waiting_queue = exchange.waiting_queue.as_ref().map(|queue| queue.target());
         walk.visit(slot);
         if !walk.pending.is_empty() {
             walk.visit_pending(slot);
@@ -145,16 +145,16 @@ impl<'a, 'out> Walk<'a, 'out> {
     fn visit(&mut self, slot: ExchangeSlot) {
         let exchange = self.vhost.exchanges.get(slot);
         let headers = self.query.properties.and_then(|properties| properties.headers).unwrap_or_default();
-        let reads_headers = exchange.matcher.uses_more_than_key() || exchange.delay_queue.is_some();
+        let reads_headers = exchange.matcher.uses_more_than_key() || exchange.waiting_queue.is_some();
         self.steps.raise_limit(FREE_STEPS_PER_EXCHANGE);
         if !self.steps.take(1 + if reads_headers { headers.len() / HEADER_BYTES_PER_STEP } else { 0 }) {
             return;
         }
         self.info.is_traced |= exchange.is_traced;
-        if let Some(delay_queue) = &exchange.delay_queue {
+        if let Some(waiting_queue) = &exchange.waiting_queue {
             self.info.is_cacheable = false;
             if !self.query.is_delay_over && delay::delay_ms(headers).is_some() {
-                return self.info.delay_queues.push(delay_queue.target());
+                return self.info.waiting_queues.push(waiting_queue.target());
             }
         }
         self.info.is_cacheable &= !exchange.matcher.uses_more_than_key();

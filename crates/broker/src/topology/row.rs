@@ -68,7 +68,7 @@ pub enum Row {
         ends_without_bindings: bool,
         internal: bool,
         /// The internal queue for delayed messages and its home, if the exchange delays messages.
-        delay_queue: Option<(QueueId, Option<Home>)>,
+        waiting_queue: Option<(QueueId, Option<Home>)>,
         #[serde(with = "field_table")]
         arguments: FieldTable,
     },

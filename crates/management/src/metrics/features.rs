@@ -93,7 +93,10 @@ async fn fetch(control: &Control, query: &ObjectQuery) -> Vec<(QueueName, Box<Fe
 /// Returns the internal queues with the delayed messages and half messages of all exchanges.
 fn exchange_queues(topology: &Topology) -> Vec<Arc<QueueEntry>> {
     let exchanges = topology.vhosts().into_iter().flat_map(|vhost| topology.exchanges(&vhost));
-    exchanges.flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue)).cloned().collect()
+    exchanges
+        .flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.waiting_queue))
+        .cloned()
+        .collect()
 }
 
 /// `prefix` is that of RabbitMQ's names on this path. Without it, a server that scrapes two paths would count streams twice.

@@ -36,7 +36,7 @@ use crate::base::resources::Resources;
 use crate::base::shared::Shared;
 use crate::base::ticket::{MissingCopy, TransferOutcome};
 
-/// Targets, and the message as they get it. A message has a second form if it also waits in delay queues.
+/// Targets, and the message as they get it. A message has a second form if it also waits in waiting queues.
 pub(crate) type Form<'a> = (&'a [TargetQueue], Message<'a>);
 
 /// The rows of the table in the module's header.

@@ -1,4 +1,4 @@
-//! Delay queues of exchanges.
+//! Waiting queues of exchanges.
 
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{Options, test_queue};
@@ -9,7 +9,7 @@ use crate::role::QueueRole;
 
 const ALL: usize = usize::MAX;
 
-pub(super) fn delay_queue() -> TestQueue {
+pub(super) fn waiting_queue() -> TestQueue {
     test_queue(Options { role: QueueRole::Delayed, durable: true, dead_letters: true, ..Options::default() })
 }
 
@@ -19,7 +19,7 @@ fn numbers(queue: &TestQueue) -> Vec<u64> {
 
 #[test]
 fn delayed_messages_leave_in_the_order_of_their_due_times() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     for (body, after_ms) in [(1, 300), (2, 100), (3, 200), (4, 100), (5, 1 << 40)] {
         queue.publish_expiring(body, after_ms);
     }
@@ -37,7 +37,7 @@ fn delayed_messages_leave_in_the_order_of_their_due_times() {
 
 #[test]
 fn the_number_of_messages_in_flight_is_limited() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     let due = Message { due_at_ms: Some(2000), ..message(&[7], 1000) };
     queue.publish(&vec![due; DEAD_LETTERS_IN_FLIGHT_MAX + 10]);
     queue.advance(1000);

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::delays::delay_queue;
+use super::delays::waiting_queue;
 use super::test_queue::{ExpectedState, TestQueue, message};
 use super::{MemoryPressure, default_queue};
 use crate::batch::Message;
@@ -46,7 +46,7 @@ fn run(queue: &mut TestQueue, seconds: u64) -> u64 {
 
 #[test]
 fn delayed_messages_are_loaded_in_time_and_without_their_chunks() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     let delays_ms: Vec<_> = (0..600).map(|at| 20_000 + at * 7919 % 600 * 100).collect();
     publish_delayed(&mut queue, &delays_ms);
     spill_all(&mut queue);
@@ -64,7 +64,7 @@ fn delayed_messages_are_loaded_in_time_and_without_their_chunks() {
 
 #[test]
 fn many_small_delayed_messages_are_spilled_in_steps() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     let delayed = Message { due_at_ms: Some(HOUR_MS), ..message(b"", queue.now_ms) };
     (0..8).for_each(|_| queue.publish(&vec![delayed; 5000]));
     queue.queue.set_memory_share(0);
@@ -75,7 +75,7 @@ fn many_small_delayed_messages_are_spilled_in_steps() {
 
 #[test]
 fn many_messages_with_the_same_due_time_leave_in_order() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &[30_000; 500]);
     spill_all(&mut queue);
     let mut numbers = Vec::new();
@@ -91,7 +91,7 @@ fn many_messages_with_the_same_due_time_leave_in_order() {
 
 #[test]
 fn messages_spilled_while_others_are_loading_are_not_late() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &[20_000; 60]);
     spill_all(&mut queue);
     queue.advance(16_000);
@@ -104,7 +104,7 @@ fn messages_spilled_while_others_are_loading_are_not_late() {
 
 #[test]
 fn loaded_messages_are_added_in_steps_between_which_the_queue_may_change() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &(0..200).map(|at| 20_000 + at * 7919 % 200).collect::<Vec<_>>());
     spill_all(&mut queue);
     queue.advance(16_000);
@@ -120,7 +120,7 @@ fn loaded_messages_are_added_in_steps_between_which_the_queue_may_change() {
 
 #[test]
 fn two_chunks_do_not_take_turns_in_being_loaded_and_released() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &[20_000; 60]);
     spill_all(&mut queue);
     queue.advance(16_000);
@@ -143,7 +143,7 @@ fn two_chunks_do_not_take_turns_in_being_loaded_and_released() {
 
 #[test]
 fn messages_that_are_due_soon_stay_in_memory() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &[500, 100_000].repeat(20));
     queue.spill_under(MemoryPressure::High, ALL);
     queue.finish_writes(ALL);
@@ -169,7 +169,7 @@ fn an_unacknowledged_message_in_the_cold_store_expires_after_a_requeue() {
 
 #[test]
 fn a_purge_removes_loaded_and_unloaded_messages() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &(0..300).map(|at| 6000 + at * 1000).collect::<Vec<_>>());
     spill_all(&mut queue);
     run(&mut queue, 4);
@@ -181,7 +181,7 @@ fn a_purge_removes_loaded_and_unloaded_messages() {
 
 #[test]
 fn a_missing_part_does_not_stop_other_messages() {
-    let mut queue = delay_queue();
+    let mut queue = waiting_queue();
     publish_delayed(&mut queue, &(0..200).map(|at| 20_000 + at * 10).collect::<Vec<_>>());
     spill_all(&mut queue);
     let chunk = queue.cold.values_mut().next().unwrap();
@@ -211,7 +211,7 @@ proptest! {
     fn spilled_messages_leave_in_time(
         rounds in prop::collection::vec((delays(), any::<bool>(), 1..40u64, any::<bool>()), 1..6),
     ) {
-        let mut queue = delay_queue();
+        let mut queue = waiting_queue();
         for (delays_ms, is_spilled, seconds, is_under_pressure) in rounds {
             publish_delayed(&mut queue, &delays_ms);
             if is_spilled {

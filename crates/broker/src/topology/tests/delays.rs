@@ -23,7 +23,7 @@ fn route(fixture: &TestTopology, exchange: &str, delay_ms: i32, is_delay_over: b
         ..RouteQuery::default()
     };
     let routed = fixture.topology.route(&query, &mut Vec::new()).unwrap();
-    (fixture.route(&query).unwrap(), routed.delay_queues.len())
+    (fixture.route(&query).unwrap(), routed.waiting_queues.len())
 }
 
 #[test]
@@ -99,36 +99,38 @@ fn only_messages_with_a_delay_are_delayed() {
 }
 
 #[test]
-fn delay_queues_are_hidden_and_share_the_lifetime_of_their_exchange() {
+fn waiting_queues_are_hidden_and_share_the_lifetime_of_their_exchange() {
     let mut fixture = TestTopology::new();
     let declared = fixture.apply(with_flag(delayed_exchange("x", string("direct")), "durable"));
-    let delay_queue = declared.queue.unwrap();
-    assert!(delay_queue.durable && delay_queue.exchange() == Some("x"));
+    let waiting_queue = declared.queue.unwrap();
+    assert!(waiting_queue.durable && waiting_queue.exchange() == Some("x"));
     assert!(fixture.topology.queues("/").is_empty() && fixture.topology.queue("/", "x").is_none());
     fixture.apply(queue("x"));
     fixture.apply(bind("x", to_queue("x"), "k"));
-    fixture.apply(Command::DeleteQueueById { id: delay_queue.id });
+    fixture.apply(Command::DeleteQueueById { id: waiting_queue.id });
     assert!(
-        fixture.topology.queue("/", "x").is_some() && fixture.topology.queue_by_id(delay_queue.id).is_some()
+        fixture.topology.queue("/", "x").is_some()
+            && fixture.topology.queue_by_id(waiting_queue.id).is_some()
     );
     let deleted = fixture.apply(delete_exchange("x", false));
-    assert!(deleted.deleted_queues.len() == 1 && deleted.deleted_queues[0] == delay_queue);
+    assert!(deleted.deleted_queues.len() == 1 && deleted.deleted_queues[0] == waiting_queue);
     assert!(
-        fixture.topology.queue_by_id(delay_queue.id).is_none() && fixture.topology.queue("/", "x").is_some()
+        fixture.topology.queue_by_id(waiting_queue.id).is_none()
+            && fixture.topology.queue("/", "x").is_some()
     );
 
     let declared = fixture.apply(with_flag(delayed_exchange("auto", string("direct")), "auto_delete"));
-    let delay_queue = declared.queue.unwrap();
-    assert!(delay_queue.durable, "also in a transient exchange");
+    let waiting_queue = declared.queue.unwrap();
+    assert!(waiting_queue.durable, "also in a transient exchange");
     fixture.apply(bind("auto", to_queue("x"), "k"));
     let unbound = fixture.apply(unbind("auto", to_queue("x"), "k"));
     assert!(unbound.deleted_queues.is_empty(), "its messages must become undeliverable first");
     assert_eq!(
         (unbound.changed_queues[0].id, unbound.changed_queues[0].settings.message_ttl_ms),
-        (delay_queue.id, Some(0))
+        (waiting_queue.id, Some(0))
     );
     assert_eq!(
-        fixture.apply(Command::DeleteQueueById { id: delay_queue.id }).deleted_queues,
+        fixture.apply(Command::DeleteQueueById { id: waiting_queue.id }).deleted_queues,
         unbound.changed_queues
     );
 

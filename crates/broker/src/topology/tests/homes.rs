@@ -83,8 +83,8 @@ fn replicated_queues_belong_to_a_group() {
         assert_eq!(home, Home::Group(1 + u16::try_from(id).unwrap() % GROUPS), "{name}");
     }
     assert_eq!(id_and_home(&topology, "ha.exclusive").1, Home::Node(1));
-    let delay_queue = topology.exchange("/", "x").unwrap().delay_queue.clone().unwrap();
-    assert!(matches!(delay_queue.home, Home::Group(_)) && delay_queue.shard >= 2);
+    let waiting_queue = topology.exchange("/", "x").unwrap().waiting_queue.clone().unwrap();
+    assert!(matches!(waiting_queue.home, Home::Group(_)) && waiting_queue.shard >= 2);
 }
 
 fn declare_in_group(topology: &mut Topology, name: &str) -> Home {

@@ -46,7 +46,7 @@ fn describe_durable(topology: &Topology) -> Vec<String> {
         lines.extend(exchanges.map(|e| {
             format!(
                 "{} {:?} {} {} {:?} {:?} {:?}",
-                e.name, e.kind, e.auto_delete, e.internal, e.arguments, e.alternate, e.delay_queue
+                e.name, e.kind, e.auto_delete, e.internal, e.arguments, e.alternate, e.waiting_queue
             )
         }));
         let queues = topology.queues(&vhost).into_iter().filter(|queue| queue.durable);
@@ -202,8 +202,8 @@ fn any_row() -> impl Strategy<Value = Row> {
         text().prop_map(|name| Row::Vhost { name }),
         (text(), text(), any_kind(), any::<(bool, bool, bool, Option<u64>)>(), any_home(), any_table())
             .prop_map(
-                |(vhost, name, kind, (durable, auto_delete, internal, delay_queue), home, arguments)| {
-                    let delay_queue = delay_queue.map(|id| (QueueId(id), home));
+                |(vhost, name, kind, (durable, auto_delete, internal, waiting_queue), home, arguments)| {
+                    let waiting_queue = waiting_queue.map(|id| (QueueId(id), home));
                     Row::Exchange {
                         vhost,
                         name,
@@ -212,7 +212,7 @@ fn any_row() -> impl Strategy<Value = Row> {
                         auto_delete,
                         ends_without_bindings: auto_delete && durable,
                         internal,
-                        delay_queue,
+                        waiting_queue,
                         arguments,
                     }
                 }
@@ -328,7 +328,7 @@ proptest! {
         prop_assert_eq!(describe_durable(&restored), describe_durable(&topology));
         let internal_queues = |vhost: &str| {
             let exchanges = restored.exchanges(vhost).into_iter();
-            exchanges.filter(|x| x.delay_queue.is_some()).count()
+            exchanges.filter(|x| x.waiting_queue.is_some()).count()
         };
         let count = |vhost: &str| restored.queues(vhost).len() + internal_queues(vhost);
         let listed: usize = restored.vhosts().iter().map(|vhost| count(vhost)).sum();

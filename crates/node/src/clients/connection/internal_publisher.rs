@@ -94,7 +94,7 @@ async fn check_targets(shared: &Shared, vhost: &str, publish: &Publish<'_>) -> R
         false,
         &mut targets,
     );
-    targets.extend(routed.unwrap_or_default().delay_queues);
+    targets.extend(routed.unwrap_or_default().waiting_queues);
     // One queue answers for its node or group.
     targets.sort_by_key(|target| target.shard);
     targets.dedup_by_key(|target| target.shard);

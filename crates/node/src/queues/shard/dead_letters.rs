@@ -94,11 +94,11 @@ struct Routed<'a> {
 impl Routed<'_> {
     /// Returns the queues that get a copy, now or for a delay.
     fn queues(&self) -> impl Iterator<Item = &TargetQueue> {
-        self.targets.iter().chain(self.transfer.delay_queues())
+        self.targets.iter().chain(self.transfer.waiting_queues())
     }
 
     fn queue_count(&self) -> usize {
-        self.targets.len() + self.transfer.delay_queues().len()
+        self.targets.len() + self.transfer.waiting_queues().len()
     }
 
     /// Returns the ticket with which a refused message has arrived, or a new one.
@@ -342,7 +342,7 @@ impl Transfers {
             return end_without_exchange(core, pending);
         };
         let bytes_for = |queues| copied_bytes(&core.shared.queues, queues, record.len());
-        let disk_bytes = (bytes_for(targets) + bytes_for(transfer.delay_queues())).max(record.len() as u64);
+        let disk_bytes = (bytes_for(targets) + bytes_for(transfer.waiting_queues())).max(record.len() as u64);
         let routed = Routed { pending, transfer, targets, disk_bytes };
         self.round_work += TRANSFER_WORK + routed.queue_count() * (1 + record.len() / BYTES_PER_UNIT);
 

@@ -28,8 +28,8 @@ use crate::queues::transfer::TransferBatches;
 pub(super) struct Transfer<'a> {
     original: Message<'a>,
     header: Vec<u8>,
-    /// Delay queues, if the message asks for a delay.
-    delay_queues: Vec<TargetQueue>,
+    /// Waiting queues, if the message asks for a delay.
+    waiting_queues: Vec<TargetQueue>,
     cause: Cause<'a>,
     /// For a message that its queue leaves behind: when its time to live ends.
     expires_at_ms: Option<u64>,
@@ -57,15 +57,15 @@ impl<'a> Transfer<'a> {
         Self {
             original,
             header: original.header.to_vec(),
-            delay_queues: Vec::new(),
+            waiting_queues: Vec::new(),
             cause,
             expires_at_ms: None,
             failure: Some(reason),
         }
     }
 
-    pub(super) fn delay_queues(&self) -> &[TargetQueue] {
-        &self.delay_queues
+    pub(super) fn waiting_queues(&self) -> &[TargetQueue] {
+        &self.waiting_queues
     }
 
     pub(super) fn failure(&self) -> Option<Reason> {
@@ -133,7 +133,7 @@ impl<'a> Transfer<'a> {
         (Undeliverable { exchange, ..description }, message)
     }
 
-    /// Adds the message for its targets and for its delay queues.
+    /// Adds the message for its targets and for its waiting queues.
     pub(super) fn add_to(
         self,
         batches: &mut TransferBatches,
@@ -145,13 +145,13 @@ impl<'a> Transfer<'a> {
     ) {
         let (header, message) = (&self.header[..], self.message(now_ms));
         batches.add(source, targets, &message, copies, Some(ticket));
-        if !self.delay_queues.is_empty() {
+        if !self.waiting_queues.is_empty() {
             let with_bcc = matches!(self.cause, Cause::Commit)
                 .then(|| named::committed_header(self.original.header, true))
                 .flatten();
             let message = Message { header: with_bcc.as_deref().unwrap_or(header), ..message };
             let delayed = delay::delay_transferred(&message, ticket.is_at_least_once());
-            batches.add(source, &self.delay_queues, &delayed, copies, Some(ticket));
+            batches.add(source, &self.waiting_queues, &delayed, copies, Some(ticket));
         }
     }
 }
@@ -186,10 +186,10 @@ impl Transfers {
         // Keys in `BCC` are used for routing, but are not in the new header.
         let routed = self.route_transfer(shared, source, exchange, &original, is_delay_over, targets);
         let failure = failure_of(&routed, targets);
-        let RouteInfo { delay_queues, own_delay_queue, .. } = routed.unwrap_or_default();
-        let is_undelayed = !is_delay_over && own_delay_queue.is_some() && delay_queues.is_empty();
+        let RouteInfo { waiting_queues, own_waiting_queue, .. } = routed.unwrap_or_default();
+        let is_undelayed = !is_delay_over && own_waiting_queue.is_some() && waiting_queues.is_empty();
         let header = is_undelayed.then(|| named::undelayed_header(&header)).flatten().unwrap_or(header);
-        Some(Transfer { original, header, delay_queues, cause, expires_at_ms: None, failure })
+        Some(Transfer { original, header, waiting_queues, cause, expires_at_ms: None, failure })
     }
 
     fn dead_letter_transfer<'a>(
@@ -245,8 +245,8 @@ impl Transfers {
                 targets.len() < before && routed.as_ref().is_ok_and(|routed| !has_place(routed, targets));
             failure = failure.or_else(|| is_cycle.then_some(Reason::Cycle));
         }
-        let delay_queues = routed.unwrap_or_default().delay_queues;
-        Some(Transfer { original, header, delay_queues, cause, expires_at_ms: None, failure })
+        let waiting_queues = routed.unwrap_or_default().waiting_queues;
+        Some(Transfer { original, header, waiting_queues, cause, expires_at_ms: None, failure })
     }
 
     fn route_transfer(
@@ -275,7 +275,7 @@ impl Transfers {
 
 /// Whether a queue takes the message, now or after a delay.
 fn has_place(routed: &RouteInfo, targets: &[TargetQueue]) -> bool {
-    !targets.is_empty() || !routed.delay_queues.is_empty()
+    !targets.is_empty() || !routed.waiting_queues.is_empty()
 }
 
 /// Returns why a routed message is undeliverable.

@@ -65,7 +65,7 @@ impl QueueName {
         let (entry, kind) = match source {
             MessageSource::Queue => (topology.queue(vhost, name), "queue"),
             MessageSource::Delayed => {
-                (exchange.and_then(|exchange| exchange.delay_queue.as_ref()), "delayed exchange")
+                (exchange.and_then(|exchange| exchange.waiting_queue.as_ref()), "delayed exchange")
             }
             MessageSource::Transactions => {
                 (exchange.and_then(|exchange| exchange.half_queue.as_ref()), "transactional exchange")

@@ -414,7 +414,7 @@ fn queue_of(row: &Row) -> Option<u64> {
         Row::Queue { id, .. }
         | Row::HalfQueue { id, .. }
         | Row::VhostQueue { id, .. }
-        | Row::Exchange { delay_queue: Some((id, _)), .. } => Some(id.0),
+        | Row::Exchange { waiting_queue: Some((id, _)), .. } => Some(id.0),
         _ => None,
     }
 }

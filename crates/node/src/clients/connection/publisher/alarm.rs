@@ -37,10 +37,10 @@ impl Publisher {
     ) -> Vec<TargetQueue> {
         let (route, channel) = (self.route_ahead(context, publish), context.channels.get(publish.channel));
         let Some((route, channel)) = route.zip(channel) else { return Vec::new() };
-        let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
+        let RouteParts { targets, waiting_queues, .. } = route.parts(&channel.routes);
         let missing = &context.shared.resources.alarms.missing_majorities;
         let lacks_majority = |target: &&TargetQueue| missing.contains(Majority::Queues(target.shard));
-        targets.iter().chain(delay_queues).filter(lacks_majority).copied().collect()
+        targets.iter().chain(waiting_queues).filter(lacks_majority).copied().collect()
     }
 
     fn route_ahead(&mut self, context: &mut Context, publish: &Publish<'_>) -> Option<PublishRoute> {
@@ -57,19 +57,19 @@ impl Publisher {
     ) -> Option<u64> {
         let route = self.route_ahead(context, publish)?;
         let channel = context.channels.get(publish.channel)?;
-        let RouteParts { targets, replies, delay_queues, .. } = route.parts(&channel.routes);
+        let RouteParts { targets, replies, waiting_queues, .. } = route.parts(&channel.routes);
         let shared = &*context.shared;
         // A resolution or cancellation is not stored, and may be the only way to end the alarm. It needs memory only
         // while it waits in a mailbox. If that is full, connections that leave at once could add any number of them.
         if route.waiting().is_some_and(Waiting::is_only_request)
-            && delay_queues.iter().all(|queue| shared.queues.of(*queue).has_capacity())
+            && waiting_queues.iter().all(|queue| shared.queues.of(*queue).has_capacity())
         {
             return Some(0);
         }
         let Publish { exchange, routing_key, header, body, .. } = publish;
         let bytes = OVERHEAD_BYTES + exchange.len() + routing_key.len() + header.len() + body.len();
-        let queued_bytes =
-            copied_bytes(&shared.queues, targets, bytes) + copied_bytes(&shared.queues, delay_queues, bytes);
+        let queued_bytes = copied_bytes(&shared.queues, targets, bytes)
+            + copied_bytes(&shared.queues, waiting_queues, bytes);
         // A message without a target still takes memory while it is read.
         Some((queued_bytes + replies.len() as u64 * bytes as u64).max(bytes as u64))
     }

@@ -300,7 +300,7 @@ impl Publisher {
         }
         let routed = RoutedPublish { publish, message: &message, delayed: &message, route: &route };
         let prepared = if let Some(waiting) = route.waiting() {
-            // The delay queue needs the BCC keys for routing after the delay.
+            // The waiting queue needs the BCC keys for routing after the delay.
             let delayed_header = rewrite_header(publish.header, properties, false, reply_name.as_deref())?;
             let header = delayed_header.as_deref().unwrap_or(publish.header);
             let delayed = waiting.record(&Message { header, ..message });
@@ -309,7 +309,7 @@ impl Publisher {
             self.send(context, routed, is_large)?
         };
         let parts = route.parts(&context.channel(publish.channel)?.routes);
-        let (copies, is_unroutable) = (parts.targets.len() + parts.delay_queues.len(), parts.is_unroutable);
+        let (copies, is_unroutable) = (parts.targets.len() + parts.waiting_queues.len(), parts.is_unroutable);
         context.count_publish(publish, copies, is_unroutable);
         // With an expiration, the message may reach a delayed exchange as a dead letter.
         if keys.has_delay && route.waiting().is_none() && due_at_ms.is_none() && !is_unroutable {
@@ -355,7 +355,7 @@ impl Publisher {
         let channel = context.channels.get_mut(publish.channel).ok_or_else(channel_not_open)?;
         let channel_id = ChannelId { number: publish.channel, epoch: channel.epoch };
         let parts = route.parts(&channel.routes);
-        let RouteParts { targets, replies, delay_queues, is_unroutable } = parts;
+        let RouteParts { targets, replies, waiting_queues, is_unroutable } = parts;
         let number =
             channel.confirms.as_mut().map(|confirms| self.begin_confirm(confirms, channel_id, routed, parts));
         let encode = |records: &mut Vec<u8>| message.encode(records);
@@ -376,7 +376,7 @@ impl Publisher {
                 encode,
             );
         }
-        let awaits_queues = !targets.is_empty() || !delay_queues.is_empty();
+        let awaits_queues = !targets.is_empty() || !waiting_queues.is_empty();
         if let Some(waiting) = route.waiting() {
             self.send_waiting(context, routed, waiting, channel_id, number);
         }
@@ -401,7 +401,7 @@ impl Publisher {
         RoutedPublish { publish, route, .. }: RoutedPublish<'_>,
         parts: RouteParts<'_>,
     ) -> u64 {
-        let copies = parts.targets.len() + parts.delay_queues.len();
+        let copies = parts.targets.len() + parts.waiting_queues.len();
         let queues = copies - usize::from(route.is_retained());
         let is_unverified = self.is_unverified();
         // The verification counts as one more result.
@@ -534,11 +534,11 @@ fn check_disk_budget(
     route: &PublishRoute,
 ) -> Result<(), AmqpError> {
     let channel = context.channels.get(publish.channel).ok_or_else(channel_not_open)?;
-    let RouteParts { targets, delay_queues, .. } = route.parts(&channel.routes);
+    let RouteParts { targets, waiting_queues, .. } = route.parts(&channel.routes);
     let (shared, bytes) = (&*context.shared, publish.header.len() + publish.body.len());
     let copied =
-        copied_bytes(&shared.queues, targets, bytes) + copied_bytes(&shared.queues, delay_queues, bytes);
-    let queues = targets.len() + delay_queues.len();
+        copied_bytes(&shared.queues, targets, bytes) + copied_bytes(&shared.queues, waiting_queues, bytes);
+    let queues = targets.len() + waiting_queues.len();
     shared.resources.disk_budget.check(copied, || format!("a message of {bytes} bytes for {queues} queues"))
 }
 

@@ -67,7 +67,7 @@ impl Waiting {
         let ordinary = Intent::Store(Role::Message);
         let mut intent =
             if has_action { named::transaction_intent(headers).map_err(invalid)? } else { ordinary };
-        if matches!(intent, Intent::Store(_)) && routed.own_delay_queue.is_some() {
+        if matches!(intent, Intent::Store(_)) && routed.own_waiting_queue.is_some() {
             // For a half message these headers take effect with its commit, when it is too late to refuse it.
             let delay_intent = named::delay_intent(headers).map_err(invalid)?;
             if intent == ordinary {
@@ -87,13 +87,13 @@ impl Waiting {
         let mut half_queue = || half_queue.find(context, publish.exchange);
         let waiting = match intent {
             Intent::Request(Action::Cancel) => {
-                routed.own_delay_queue.map(|queue| Self::Request(queue, Action::Cancel))
+                routed.own_waiting_queue.map(|queue| Self::Request(queue, Action::Cancel))
             }
             Intent::Request(action) => half_queue().map(|(queue, _)| Self::Request(queue, action)),
             Intent::Store(Role::Half) => {
                 half_queue().and_then(|(queue, timeout_ms)| Some(Self::Half(queue, timeout_ms?)))
             }
-            Intent::Store(Role::Replacement) if routed.delay_queues.is_empty() => {
+            Intent::Store(Role::Replacement) if routed.waiting_queues.is_empty() => {
                 Some(Self::UndelayedReplacement)
             }
             Intent::Store(role) => Some(Self::Delayed(role)),
@@ -107,12 +107,12 @@ impl Waiting {
     /// Changes the route of an ordinary message. `is_returned` means that it is mandatory and would reach no queue.
     pub(super) fn redirect(self, routed: &mut RouteInfo, targets: &mut Vec<TargetQueue>, is_returned: bool) {
         match self {
-            Self::Delayed(_) if is_returned => routed.delay_queues.clear(),
+            Self::Delayed(_) if is_returned => routed.waiting_queues.clear(),
             Self::Delayed(_) => {}
-            Self::UndelayedReplacement => routed.delay_queues.extend(routed.own_delay_queue),
+            Self::UndelayedReplacement => routed.waiting_queues.extend(routed.own_waiting_queue),
             Self::Half(queue, _) | Self::Request(queue, _) => {
                 targets.clear();
-                routed.delay_queues =
+                routed.waiting_queues =
                     Vec::from_iter((self.is_only_request() || !is_returned).then_some(queue));
             }
         }
@@ -168,7 +168,7 @@ impl Publisher {
         channel: ChannelId,
         number: Option<u64>,
     ) {
-        for target in route.delay_queues() {
+        for target in route.waiting_queues() {
             let Some(action) = waiting.request() else {
                 self.outgoing
                     .append(channel, *target, delayed.persistent, number, |records| delayed.encode(records));

@@ -41,8 +41,8 @@ pub(super) struct RouteParts<'a> {
     pub(super) targets: &'a [TargetQueue],
     /// Receivers of a direct reply.
     pub(super) replies: &'a [ReplyRoute],
-    /// Delay queues that hold the message until its delay has passed.
-    pub(super) delay_queues: &'a [TargetQueue],
+    /// Waiting queues that hold the message until its delay has passed.
+    pub(super) waiting_queues: &'a [TargetQueue],
     /// The message reaches no queue and no reply consumer.
     pub(super) is_unroutable: bool,
 }
@@ -70,16 +70,16 @@ impl PublishRoute {
         match self {
             Self::Cached(_) => None,
             Self::Transactional(_, waiting) => Some(*waiting),
-            Self::Uncached(route) => (!route.info.delay_queues.is_empty()).then_some(route.waiting),
+            Self::Uncached(route) => (!route.info.waiting_queues.is_empty()).then_some(route.waiting),
         }
     }
 
     /// Returns the internal queues of exchanges that the publish goes to.
-    pub(super) fn delay_queues(&self) -> &[TargetQueue] {
+    pub(super) fn waiting_queues(&self) -> &[TargetQueue] {
         match self {
             Self::Cached(_) => &[],
             Self::Transactional(queue, _) => std::slice::from_ref(queue),
-            Self::Uncached(route) => &route.info.delay_queues,
+            Self::Uncached(route) => &route.info.waiting_queues,
         }
     }
 
@@ -87,7 +87,7 @@ impl PublishRoute {
     #[inline]
     pub(super) fn undelayed_header(&self, header: &[u8]) -> Option<Vec<u8>> {
         let Self::Uncached(route) = self else { return None };
-        let is_undelayed = route.info.own_delay_queue.is_some() && !route.targets.is_empty();
+        let is_undelayed = route.info.own_waiting_queue.is_some() && !route.targets.is_empty();
         is_undelayed.then(|| named::undelayed_header(header)).flatten()
     }
 
@@ -96,18 +96,18 @@ impl PublishRoute {
         match self {
             Self::Cached(_) => {
                 let targets = self.route(routes).map_or(&[][..], |route| route);
-                RouteParts { targets, replies: &[], delay_queues: &[], is_unroutable: targets.is_empty() }
+                RouteParts { targets, replies: &[], waiting_queues: &[], is_unroutable: targets.is_empty() }
             }
             Self::Transactional(queue, _) => RouteParts {
                 targets: &[],
                 replies: &[],
-                delay_queues: std::slice::from_ref(queue),
+                waiting_queues: std::slice::from_ref(queue),
                 is_unroutable: false,
             },
             Self::Uncached(route) => RouteParts {
                 targets: &route.targets,
                 replies: &route.replies,
-                delay_queues: &route.info.delay_queues,
+                waiting_queues: &route.info.waiting_queues,
                 is_unroutable: route.is_unroutable(),
             },
         }
@@ -138,7 +138,7 @@ pub(super) struct UncachedRoute {
     /// Receivers, if the message is a direct reply.
     replies: Vec<ReplyRoute>,
     pub(super) info: RouteInfo,
-    /// The meaning of the message for its delay queues.
+    /// The meaning of the message for its waiting queues.
     pub(super) waiting: Waiting,
     /// See [`PublishRoute::is_retained`].
     is_retained: bool,
@@ -149,7 +149,7 @@ impl UncachedRoute {
     pub(super) fn is_unroutable(&self) -> bool {
         self.targets.len() == usize::from(self.is_retained)
             && self.replies.is_empty()
-            && (self.info.delay_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
+            && (self.info.waiting_queues.is_empty() || self.waiting == Waiting::UndelayedReplacement)
     }
 }
 
@@ -227,7 +227,7 @@ impl Router {
             };
         let is_returned = publish.mandatory
             && self.targets.is_empty()
-            && (routed.delay_queues.is_empty() || !would_be_routed(context, query));
+            && (routed.waiting_queues.is_empty() || !would_be_routed(context, query));
         // The reply consumer may disappear without a change of the topology.
         let is_reply = publish.exchange.is_empty() && keys.iter().any(|key| is_reply_name(key));
         // A cached route would bypass `publish_for_shovel`.

@@ -31,8 +31,8 @@ impl Publisher {
     ) -> bool {
         // The routes of a shovel are cached only if they have at most one queue.
         let PublishRoute::Uncached(route) = route else { return false };
-        let (targets, delay_queues) = (&route.targets[..], &route.info.delay_queues[..]);
-        let is_plain = targets.len() + delay_queues.len() > 1
+        let (targets, waiting_queues) = (&route.targets[..], &route.info.waiting_queues[..]);
+        let is_plain = targets.len() + waiting_queues.len() > 1
             && matches!(delayed.role, Role::Message | Role::Named)
             && route.waiting.request().is_none()
             && !publish.exchange.is_empty()
@@ -51,9 +51,9 @@ impl Publisher {
         self.send_batches(context);
         let (shared, mut transfers) =
             (Arc::clone(&context.shared), RoutedTransfers::new(Source::Shovel, None));
-        transfers.add(&shared, None, &[(targets, *message), (delay_queues, *delayed)], 0, false);
+        transfers.add(&shared, None, &[(targets, *message), (waiting_queues, *delayed)], 0, false);
         transfers.send_now(&shared.queues);
-        for target in targets.iter().chain(delay_queues) {
+        for target in targets.iter().chain(waiting_queues) {
             self.order.note_sent(context, *target);
             self.full_receivers.note_sent(&shared, *target, message.length());
         }

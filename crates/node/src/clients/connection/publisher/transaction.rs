@@ -92,15 +92,15 @@ impl Publisher {
                 "the channel has lost its transaction",
             ));
         };
-        let RouteParts { targets, replies, delay_queues, is_unroutable } = route.parts(&channel.routes);
+        let RouteParts { targets, replies, waiting_queues, is_unroutable } = route.parts(&channel.routes);
         // A queue that was deleted after the routing, a moment ago, counts as if it had not matched.
         let shared = &context.shared;
-        let [queues, delays] = [targets, delay_queues].map(|targets| {
+        let [queues, delays] = [targets, waiting_queues].map(|targets| {
             let name =
                 |target: &TargetQueue| shared.topology().queue_by_id(target.id).map(|it| it.object_name());
             targets.iter().filter(|target| transaction.add_target(**target, || name(target))).count()
         });
-        let deleted = targets.len() + delay_queues.len() - queues - delays;
+        let deleted = targets.len() + waiting_queues.len() - queues - delays;
         shared.failures.count_refused(RefusalReason::QueueDeleted, "", None, deleted as u64);
         let is_returned = (is_unroutable || queues + delays + replies.len() == 0) && publish.mandatory;
         let copies = queues + replies.len() + usize::from(is_returned);
@@ -116,7 +116,7 @@ impl Publisher {
             self.transactions.unverified_versions.entry(publish.channel).or_insert(version);
         }
         let encode = |records: &mut Vec<u8>| message.encode(records);
-        for target in delay_queues {
+        for target in waiting_queues {
             transaction.append(*target, delayed.persistent, |records| delayed.encode(records));
         }
         for target in targets {

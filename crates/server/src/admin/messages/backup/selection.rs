@@ -45,7 +45,7 @@ impl BackupSelection {
             });
             all.append(&mut named);
             for exchange in topology.exchanges(vhost) {
-                all.extend(exchange.delay_queue.iter().chain(&exchange.half_queue).cloned());
+                all.extend(exchange.waiting_queue.iter().chain(&exchange.half_queue).cloned());
             }
             for purpose in [QueueRole::AtLeastOnce, QueueRole::Undeliverable] {
                 all.extend(topology.vhost_queue(vhost, purpose).cloned());

@@ -107,15 +107,15 @@ impl Messages {
         Ok(result)
     }
 
-    /// Returns delay queues first: a message whose delay ends during the search is then found in its target.
+    /// Returns waiting queues first: a message whose delay ends during the search is then found in its target.
     fn readable_queues(&self, vhost: &str) -> Vec<Arc<QueueEntry>> {
         let topology = self.shared.topology();
-        let delay_queues = topology
+        let waiting_queues = topology
             .exchanges(vhost)
             .into_iter()
-            .flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.delay_queue))
+            .flat_map(|exchange| exchange.half_queue.iter().chain(&exchange.waiting_queue))
             .cloned();
-        let mut queues: Vec<_> = delay_queues.chain(topology.queues(vhost)).collect();
+        let mut queues: Vec<_> = waiting_queues.chain(topology.queues(vhost)).collect();
         // Streams can be far larger than all queues together.
         queues.sort_by_key(|queue| queue.settings.is_stream());
         queues.retain(|queue| {

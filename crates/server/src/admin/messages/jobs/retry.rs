@@ -53,7 +53,7 @@ struct Retry<'a> {
     routing_key: String,
     targets: Vec<TargetQueue>,
     /// Further targets, if the message asks a delayed exchange for a delay.
-    delay_queues: Vec<TargetQueue>,
+    waiting_queues: Vec<TargetQueue>,
 }
 
 #[derive(Default)]
@@ -113,7 +113,7 @@ impl<'a> Retries<'a> {
             // a ring buffer never has.
             let is_late_copy = self.spec.action == JobAction::AutomaticRetry
                 && (retry.description.is_routed || retry.description.reason == Reason::TargetUnavailable);
-            let forms = [(&retry.targets[..], message), (&retry.delay_queues[..], delayed)];
+            let forms = [(&retry.targets[..], message), (&retry.waiting_queues[..], delayed)];
             transfers.add(self.shared, Some(&source), &forms, retry.copies, is_late_copy);
         }
         let refusal = transfers.refusal();
@@ -150,7 +150,7 @@ impl<'a> Retries<'a> {
             exchange: String::from_utf8_lossy(original.exchange).into_owned(),
             routing_key: String::from_utf8_lossy(original.routing_key).into_owned(),
             targets: Vec::new(),
-            delay_queues: Vec::new(),
+            waiting_queues: Vec::new(),
         };
         match description
             .queue
@@ -252,11 +252,11 @@ impl<'a> Retries<'a> {
                 .retain(|target| !queue_name(&self.shared.topology(), *target).is_some_and(is_visited));
         }
         let key = keys.first().copied().unwrap_or_default();
-        if retry.targets.is_empty() && routed.delay_queues.is_empty() {
+        if retry.targets.is_empty() && routed.waiting_queues.is_empty() {
             return Err(format!("exchange '{exchange}' has no queue for routing key '{key}'"));
         }
         (retry.exchange, retry.routing_key) = (exchange.to_owned(), key.to_owned());
-        retry.delay_queues = routed.delay_queues;
+        retry.waiting_queues = routed.waiting_queues;
         Ok(())
     }
 }
