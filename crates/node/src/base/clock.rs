@@ -149,6 +149,7 @@ impl Clock {
 
     /// Returns the time that tests have skipped.
     #[must_use]
+    #[inline]
     pub fn advanced_ms(&self) -> u64 {
         self.shared.advanced_ms.load(Ordering::Acquire)
     }

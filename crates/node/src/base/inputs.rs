@@ -176,6 +176,7 @@ impl ShardInput {
     }
 
     /// Returns the number of published messages.
+    #[inline]
     pub fn message_count(&self) -> usize {
         match self {
             Self::Request(_, request, _) => request.batch().map_or(0, |batch| batch.count as usize),

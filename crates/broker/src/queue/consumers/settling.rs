@@ -11,7 +11,7 @@ use crate::seq_set::SeqSet;
 use crate::trace::Event;
 
 /// Settles deliveries of a queue that is no stream. Returns the number of messages that count as acknowledged.
-#[inline]
+#[inline(always)]
 pub(in crate::queue) fn settle_deliveries(
     core: &mut Core,
     settlement: Settlement,

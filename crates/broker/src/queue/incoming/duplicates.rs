@@ -10,6 +10,7 @@ use crate::queue::core::Core;
 use crate::queue::store::Change;
 
 /// Returns the approximate memory for message IDs.
+#[inline]
 pub(in crate::queue) fn id_bytes(core: &Core) -> usize {
     if core.states.store.has_tables() { core.states.store.tables().ids().memory_bytes() } else { 0 }
 }

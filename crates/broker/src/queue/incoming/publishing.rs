@@ -185,24 +185,41 @@ pub(in crate::queue) fn add_message_changes(
     now_ms: u64,
     changes: &mut Vec<Change>,
 ) {
-    let mut add = |core: &Core, base: u64, batch: Batch| {
-        let first = core.states.store.next_seq(base);
-        if core.options.settings.deduplication.is_some() {
-            changes.extend(duplicates::id_changes(core, first, &batch, now_ms));
-        }
-        changes.push(Change::Append { first, batch, is_passing });
-    };
     if let Some(tenants) = kind.tenants_mut() {
-        tenants
-            .split(&mut core.states, &batch)
-            .into_iter()
-            .for_each(|(lane, part)| add(core, base_of(lane), part));
+        for (lane, part) in tenants.split(&mut core.states, &batch) {
+            add_lane_changes(core, base_of(lane), part, is_passing, now_ms, changes);
+        }
     } else if let Some(priorities) = lane_priorities(core) {
-        let parts = split_by_priority(&batch, priorities).into_iter();
-        parts.for_each(|(priority, part)| add(core, core.options.lane_base(LaneUse::Own(priority)), part));
+        for (priority, part) in split_by_priority(&batch, priorities) {
+            add_lane_changes(
+                core,
+                core.options.lane_base(LaneUse::Own(priority)),
+                part,
+                is_passing,
+                now_ms,
+                changes,
+            );
+        }
     } else {
-        add(core, single_lane(core), batch);
+        add_lane_changes(core, single_lane(core), batch, is_passing, now_ms, changes);
     }
+}
+
+/// Adds the changes that append a batch to the lane with this base.
+#[inline(always)]
+fn add_lane_changes(
+    core: &Core,
+    base: u64,
+    batch: Batch,
+    is_passing: bool,
+    now_ms: u64,
+    changes: &mut Vec<Change>,
+) {
+    let first = core.states.store.next_seq(base);
+    if core.options.settings.deduplication.is_some() {
+        changes.extend(duplicates::id_changes(core, first, &batch, now_ms));
+    }
+    changes.push(Change::Append { first, batch, is_passing });
 }
 
 /// Returns `None` if all new messages go to one lane, or to those of their tenants.

@@ -70,7 +70,9 @@ impl Kind {
         if let Some(stream) = self.stream_mut() {
             return stream.settle(core, id, ranges, settlement, now_ms);
         }
-        self.note_settlement(core, settlement, ranges, effects);
+        if self.keyed().is_some() || core.options.features().is_traced {
+            self.note_settlement(core, settlement, ranges, effects);
+        }
         core.counters.messages.ack +=
             settling::settle_deliveries(core, settlement, id, ranges, now_ms, effects);
     }
@@ -196,7 +198,7 @@ impl Kind {
     }
 
     /// Tells tenants, groups and traces about deliveries that are about to be settled.
-    #[inline]
+    #[inline(never)]
     fn note_settlement(
         &mut self,
         core: &mut Core,
@@ -204,9 +206,6 @@ impl Kind {
         ranges: &[SeqRange],
         effects: &mut Vec<Effect>,
     ) {
-        if self.keyed().is_none() && !core.options.features().is_traced {
-            return;
-        }
         let event = match settlement {
             Settlement::Ack | Settlement::Migrate => Event::Acknowledged,
             Settlement::Reject => Event::Rejected,

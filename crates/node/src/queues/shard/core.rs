@@ -84,7 +84,7 @@ pub(super) struct Core {
 impl Core {
     /// Whether a queue is gone or closed. One that has stopped while it was created or deleted has no slot either, so only
     /// the list of stopped parts knows it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_deleted(&self, id: QueueId) -> bool {
         self.slots
             .get(&id)

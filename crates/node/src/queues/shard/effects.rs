@@ -25,6 +25,7 @@ pub(super) struct Applied {
 }
 
 /// Executes effects in order.
+#[inline]
 pub(super) fn execute(
     core: &mut Core,
     transfers: &mut Transfers,

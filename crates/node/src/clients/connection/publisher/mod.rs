@@ -334,6 +334,7 @@ impl Publisher {
 
     /// Appends a publish to the open batches of its queues. If `is_large`, it may be returned instead, so
     /// that its body need not be copied.
+    #[inline(always)]
     fn send(
         &mut self,
         context: &mut Context,
