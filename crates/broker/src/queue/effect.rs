@@ -177,7 +177,7 @@ pub enum Effect {
         reason: DeathReason,
         record: Bytes,
     },
-    /// Messages of the last batch were rejected because the queue is full.
+    /// Messages of the last batch were refused by a check of `admission`, usually because the queue is full.
     PublishRejected {
         /// Position of the first rejected message in the batch.
         position: u32,

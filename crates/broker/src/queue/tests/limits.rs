@@ -345,3 +345,12 @@ fn a_queue_that_rejects_publishes_does_not_keep_a_mostly_empty_buffer() {
     assert_eq!(queue.counts().ready, 1);
     assert!(batch.records.is_unique());
 }
+
+#[test]
+fn an_empty_queue_is_small() {
+    let bytes = size_of::<Queue>();
+    assert!(
+        bytes < 1500,
+        "an empty queue has {bytes} bytes: put what few queues use into `Features` or a `Box`"
+    );
+}

@@ -268,8 +268,6 @@ fn a_batch_is_logged_once_per_priority() {
 
 #[test]
 fn unused_priorities_need_no_memory() {
-    let unused = size_of::<Queue>();
-    assert!(unused < 1500, "an empty queue has {unused} bytes");
     let mut queue = test_queue(Options { priorities: Some(Priorities::up_to(255)), ..Options::default() });
     assert_eq!((queue.queue.hot_bytes(), queue.queue.core.states.store.lanes().count()), (0, 1));
     publish(&mut queue, &(0..=255).collect::<Vec<_>>());

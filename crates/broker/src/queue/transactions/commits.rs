@@ -66,7 +66,7 @@ pub struct ForwardedPart {
 /// Reason why a queue refuses its part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PartRefusal {
-    /// The queue has no room for the messages or their producer. The text follows the queue's name.
+    /// A check of `admission` refuses a message. The text follows the queue's name.
     Rule(String),
     /// A settled message no longer belongs to the channel.
     Returned,

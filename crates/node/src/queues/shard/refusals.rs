@@ -1,4 +1,5 @@
-//! Messages that a full queue refuses: they get a nack, return to their sources, or become dead letters.
+//! Messages that a queue refuses, usually because it is full: they get a nack, return to their sources, or become dead
+//! letters.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ pub(super) struct Refused {
 }
 
 impl Transfers {
-    /// Handles messages that a full queue has refused. It dead-letters them if its overflow mode asks for it.
+    /// Handles messages that a queue has refused. It dead-letters them if its overflow mode asks for it.
     /// Otherwise their publishers get a nack, and dead letters return to their sources. That is also so if its quota
     /// has left no room, because the dead letters would use the storage that was refused.
     pub(super) fn refuse(

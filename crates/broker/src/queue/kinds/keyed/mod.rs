@@ -26,7 +26,7 @@ use crate::queue::store::{SegmentPosition, to_u32};
 use crate::queue::{BASIC_GET_CONSUMER, ConsumerId, Delivery, DeliveryEntry, Effect, Options, read_ahead};
 use groups::Admission;
 use levels::{LevelTurn, levels};
-use tenants::{TenantId, Verdict};
+use tenants::{TenantId, TenantTurn};
 
 pub(in crate::queue) use groups::MessageGroups;
 pub use groups::{GroupInfo, GroupStats};
@@ -279,10 +279,10 @@ impl KeyedDelivery {
                 let tenant = self.tenants.as_ref().and_then(|tenants| tenants.tenant_of(&core.states, seq));
                 if let Some((tenants, tenant)) = self.tenants.as_mut().zip(tenant).filter(|_| is_ready) {
                     match tenants.limits.admit(tenant, seq) {
-                        Verdict::Allowed => {}
-                        Verdict::Parked => is_held = true,
-                        Verdict::Blocks if self.takes_turns(base) => return Err(NoChoice::Limited),
-                        Verdict::Blocks => return Err(self.end_round()),
+                        TenantTurn::Allowed => {}
+                        TenantTurn::Parked => is_held = true,
+                        TenantTurn::Blocks if self.takes_turns(base) => return Err(NoChoice::Limited),
+                        TenantTurn::Blocks => return Err(self.end_round()),
                     }
                 }
                 let admission = match &mut self.groups {

@@ -28,7 +28,7 @@ const CLEANUP_INTERVAL_MS: u64 = 1000;
 pub(in crate::queue) type TenantId = u64;
 
 /// The decision about the next message of a lane.
-pub(in crate::queue) enum Verdict {
+pub(in crate::queue) enum TenantTurn {
     Allowed,
     Parked,
     /// It must wait, and no more messages can be parked.
@@ -160,14 +160,14 @@ impl TenantLimits {
 
     /// Decides about a ready message.
     #[inline]
-    pub(in crate::queue) fn admit(&mut self, tenant: TenantId, seq: u64) -> Verdict {
+    pub(in crate::queue) fn admit(&mut self, tenant: TenantId, seq: u64) -> TenantTurn {
         let is_behind = self.parked.messages.first(tenant).is_some_and(|first| first < seq);
         if !is_behind && self.allow(tenant) {
-            return Verdict::Allowed;
+            return TenantTurn::Allowed;
         }
         // The other half is left for message groups.
         if self.parked.messages.len() >= PARKED_MAX / 2 && self.parked.messages.key_of(seq).is_none() {
-            return Verdict::Blocks;
+            return TenantTurn::Blocks;
         }
         self.parked.messages.insert(tenant, seq);
         if is_behind {
@@ -178,7 +178,7 @@ impl TenantLimits {
         {
             self.parked.awaiting_token.insert((at_ms, tenant));
         }
-        Verdict::Parked
+        TenantTurn::Parked
     }
 
     /// Forgets a message that is delivered, gone, or waits for something else. Returns whether it was parked.

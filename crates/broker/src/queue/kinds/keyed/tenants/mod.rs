@@ -22,7 +22,7 @@
 mod limits;
 mod placement;
 
-pub(in crate::queue) use limits::{TenantId, Verdict};
+pub(in crate::queue) use limits::{TenantId, TenantTurn};
 
 use std::cmp::Reverse;
 use std::ops::Range;
