@@ -152,8 +152,10 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
     let has_limit = |queue: &Value| queue["type"] == "classic" && has(queue, "arguments", "x-delivery-limit");
     let retries = |queue: &Value| has(queue, "arguments", "x-delayed-retry-");
     let sets_retries = |policy: &Value| has(policy, "definition", "delayed-retry-");
+    // Operator policies are exported as parameters.
+    let bounds_retries = |parameter: &Value| sets_retries(&parameter["value"]);
     let has_own = |object: &Value| {
-        let own = SETTINGS.iter().filter(|setting| setting.is_own_argument);
+        let own = SETTINGS.iter().filter(|setting| setting.is_own_argument && setting.help.is_some());
         own.filter_map(Setting::argument).any(|name| object["arguments"].get(name).is_some())
     };
     let sets_own = |policy: &Value| {
@@ -165,6 +167,10 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
         ("x-delivery-limit only on quorum queues", objects("queues", &has_limit)),
         ("x-delayed-retry-... only on quorum queues since version 4.3", objects("queues", &retries)),
         ("policies with delayed-retry-... only since version 4.3", objects("policies", &sets_retries)),
+        (
+            "operator policies with delayed-retry-... only since version 4.3",
+            objects("parameters", &bounds_retries),
+        ),
         ("but ignores the arguments of Warren's own features", objects("queues", &has_own)),
         (
             "but ignores x-transaction-..., and delivers half messages at once",
@@ -295,9 +301,19 @@ mod tests {
     }
 
     #[test]
+    fn operator_policies_with_delayed_retries_are_reported() {
+        let value = json!({"definition": {"delayed-retry-min": 1000}});
+        let file = json!({"parameters": [{"component": "operator_policy", "name": "cap", "value": value}]});
+        let expected =
+            "RabbitMQ accepts operator policies with delayed-retry-... only since version 4.3: 'cap'";
+        assert_eq!(refused_by_rabbitmq(&file), [expected]);
+    }
+
+    #[test]
     fn queues_with_arguments_that_only_warren_has_are_reported() {
         let queue = |name: &str, argument: &str| json!({"name": name, "arguments": {argument: 1}});
-        let file = json!({"queues": [queue("limited", "x-max-length"), queue("slow", "x-delivery-rate")]});
+        let without_effect = queue("tagged", "x-member-placement-tag");
+        let file = json!({"queues": [queue("limited", "x-max-length"), queue("slow", "x-delivery-rate"), without_effect]});
         let expected = "RabbitMQ accepts but ignores the arguments of Warren's own features: 'slow'";
         assert_eq!(refused_by_rabbitmq(&file), [expected]);
     }

@@ -293,10 +293,16 @@ pub static SETTINGS: &[Setting] = &[
         .operator_policy(Operator)
         .help("Number of replicas (for ha-mode exactly)")
         .example("3"),
-    rabbitmq("ha-promote-on-failure", Any, CLASSIC).policy("").operator_policy(Operator),
-    rabbitmq("ha-promote-on-shutdown", Any, CLASSIC).policy("").operator_policy(Operator),
+    rabbitmq("ha-promote-on-failure", Text, CLASSIC)
+        .policy("is not a valid ha-promote-on-failure value")
+        .operator_policy(Operator),
+    rabbitmq("ha-promote-on-shutdown", Text, CLASSIC)
+        .policy("is not a valid ha-promote-on-shutdown value")
+        .operator_policy(Operator),
     rabbitmq("ha-sync-batch-size", Any, CLASSIC).policy("").operator_policy(Operator),
-    rabbitmq("ha-sync-mode", Any, CLASSIC).policy("").operator_policy(Operator),
+    rabbitmq("ha-sync-mode", Text, CLASSIC)
+        .policy("is not a valid ha-sync-mode value")
+        .operator_policy(Operator),
     own("keep-undeliverable", Bool, ALL)
         .objects(QueuesAndExchanges)
         .policy("is not a valid boolean")
