@@ -214,7 +214,13 @@ fn an_exchange_refuses_deduplication() {
         let declare = ch.exchange_declare(name, "fanout").durable().arg("x-message-deduplication", true);
         declare.expect_close(406, (40, 10), &text);
         ch.open().ok();
+        let declare = ch.exchange_declare(name, "fanout").durable().arg("x-message-deduplication", "true");
+        declare.expect_close(406, (40, 10), &text);
+        ch.open().ok();
     }
+    let text = "PRECONDITION_FAILED - unknown exchange type 'x-message-deduplication': Warren deduplicates in queues, not in \
+                exchanges: declare the queues with x-message-deduplication instead";
+    ch.exchange_declare(&unique("dedup"), "x-message-deduplication").expect_close(406, (40, 10), text);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use amq_protocol::types::FieldTable;
+use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_protocol::error::{AmqpError, Cause, precondition_failed};
 use warren_protocol::reply_code::ReplyCode;
 
@@ -12,8 +12,7 @@ use super::queues::Queues;
 use super::vhost::Vhost;
 use super::{Change, Outcome, QueueEntry, Row, errors};
 use crate::arguments::{
-    compare_argument, compare_property, describe_object, exchange_arguments, has_deduplication,
-    string_argument, text,
+    compare_argument, compare_property, describe_object, exchange_arguments, string_argument, text,
 };
 use crate::exchange::hop_limit::{HopLimit, MAX_HOPS};
 use crate::exchange::{ExchangeKind, ExchangeSlot, Hop, Matcher, validate_consistent_hash};
@@ -180,7 +179,8 @@ impl Vhost {
         let object = describe_object("exchange", name, &self.name);
         let delayed = declaration.kind == DELAYED;
         let plain_kind = if delayed { None } else { Some(parse_kind(&declaration.kind)?) };
-        if has_deduplication(&declaration.arguments) {
+        let deduplication = declaration.arguments.inner().get("x-message-deduplication");
+        if deduplication.is_some_and(|value| *value != AMQPValue::Boolean(false)) {
             let text = format!("invalid arg 'x-message-deduplication' for {object}: {DEDUPLICATION_HINT}");
             return Err(precondition_failed(text));
         }
@@ -305,14 +305,14 @@ fn parse_kind(name: &str) -> Result<ExchangeKind, AmqpError> {
     ExchangeKind::from_name(name).ok_or_else(|| {
         // RabbitMQ calls a name invalid if Erlang knows it as an atom, as it does the empty one.
         let problem = if name.is_empty() { "invalid" } else { "unknown" };
-        let hint = match name {
-            "x-recent-history" => HISTORY_HINT,
-            "x-message-deduplication" => DEDUPLICATION_HINT,
-            _ => TYPES_HINT,
+        let text = format!("{problem} exchange type '{name}'");
+        // A client of these plugins of RabbitMQ has made no mistake, so it learns the replacement without reading the log.
+        let error = match name {
+            "x-recent-history" => precondition_failed(format!("{text}: {HISTORY_HINT}")),
+            "x-message-deduplication" => precondition_failed(format!("{text}: {DEDUPLICATION_HINT}")),
+            _ => precondition_failed(text).with_hint(TYPES_HINT),
         };
-        precondition_failed(format!("{problem} exchange type '{name}'"))
-            .with_cause(Cause::UnknownExchangeType)
-            .with_hint(hint)
+        error.with_cause(Cause::UnknownExchangeType)
     })
 }
 
