@@ -23,8 +23,8 @@ use crate::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode
 
 /// Links to other nodes.
 pub trait Peers: fmt::Debug + Send + Sync {
-    /// Sends a message. Messages with the same [home](PeerMessage::home) keep their order, except prioritized ones
-    /// ([`PeerMessage::is_prioritized`]). A message that cannot be sent is dropped, and all tasks are then
+    /// Sends a message. Messages with the same home keep their order, except prioritized ones
+    /// (`PeerMessage::is_prioritized`). A message that cannot be sent is dropped, and all tasks are then
     /// notified that the link is down.
     fn send(&self, to: NodeId, message: PeerMessage);
     /// Returns whether few enough requests are queued for a node to send more now.

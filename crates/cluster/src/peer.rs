@@ -11,7 +11,7 @@ use warren_replication::has_entries;
 use super::queue_requests::{QueueHome, RequestBatch, ResponseBatch};
 
 /// A message between nodes. Raft messages and direct replies may be lost. All others arrive once, or the link is
-/// reported as down. Those with the same [home](Self::home) arrive in order, and so do those without one.
+/// reported as down. Those with the same home arrive in order, and so do those without one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerMessage {
     /// Encoded Raft messages of a group.

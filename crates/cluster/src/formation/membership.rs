@@ -44,7 +44,7 @@ pub struct Membership {
     /// waited for the same time. 0 in files without this field.
     #[serde(default)]
     pub election_ms: u64,
-    /// Identifies the data directory while the node runs; see [`Self::directory_id`]. `None` after a clean
+    /// Identifies the data directory while the node runs; see `directory_id`. `None` after a clean
     /// stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_directory: Option<u64>,

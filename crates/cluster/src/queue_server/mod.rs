@@ -1,6 +1,6 @@
 //! Serves the queues of this node's shards to other nodes.
 //!
-//! To the shards, each session looks like a client; see [`RemoteSessions`]. A session ends with the link to
+//! To the shards, each session looks like a client; see `RemoteSessions`. A session ends with the link to
 //! its node. Its consumers are then cancelled and their unsettled messages requeued.
 
 pub mod remote_sessions;

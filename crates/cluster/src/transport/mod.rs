@@ -66,7 +66,7 @@ pub trait PeerHandler: fmt::Debug + Send + Sync {
     fn link(&self, node: NodeId, state: LinkState);
     /// Handles the end of a time in which [`Peers::has_capacity`] was false for a node.
     fn capacity_available(&self) {}
-    /// Handles a change of [`PeerLinks::is_responsive`] for a link that stays up.
+    /// Handles a change of `PeerLinks::is_responsive` for a link that stays up.
     fn responsiveness_changed(&self) {}
     /// Handles a request without a link ([`send_request`]). The sender knows the secret but need not be a
     /// member. Dropping `reply` closes the connection.

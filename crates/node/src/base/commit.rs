@@ -22,7 +22,7 @@ pub(crate) const DELETED: &str = "was deleted during the commit";
 pub struct Commit {
     /// One for each queue, because each is compared with the queue's limits separately.
     pub parts: Vec<(QueueId, CommitPart)>,
-    /// The names of the queues in `parts` that get messages, for [`Self::forward_deleted`].
+    /// The names of the queues in `parts` that get messages, for `forward_deleted`.
     pub names: Vec<(QueueId, ObjectName)>,
     /// The parts for other participants, if this one decides. The first queue of `parts` keeps them.
     pub forwards: Vec<ForwardedPart>,

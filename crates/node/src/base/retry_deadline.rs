@@ -9,7 +9,7 @@
 //! - A queue is being migrated, and its successor does not know yet whether it is empty.
 //! - This node is not up to date, so it may lack a new queue, exchange, user or permission.
 //!
-//! Such a request fails with a [temporary](AmqpError::temporary) error. A connection repeats it until its [`RetryDeadline`]
+//! Such a request fails with a [temporary](AmqpError::temporary) error. A connection repeats it until its `RetryDeadline`
 //! ends, and only then closes with 541, after which clients connect again. The HTTP API answers 503 at once.
 
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! 1. It asks the shards to let their queues decide ([`ShardInput::Reserve`]). Each returns the changes that it will
 //!    make. If a queue refuses its part, the others abort theirs, and the settled deliveries are requeued. If a queue
-//!    has just been deleted, they abort too, and the commit begins again without it ([`Commit::forward_deleted`]).
+//!    has just been deleted, they abort too, and the commit begins again without it (`Commit::forward_deleted`).
 //! 2. All changes go into one log record. Commits of several clients share a sync.
 //! 3. When the record is synced, the shards apply the changes ([`ShardInput::FinishCommit`]), and the client gets its
 //!    reply. Requests that it sends afterwards queue up behind that input, and so see the whole commit.

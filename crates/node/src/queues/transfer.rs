@@ -2,7 +2,7 @@
 //! restores and migrations all use it.
 //!
 //! 1. The source finds the target queues.
-//! 2. [`TransferBatches`] collects the messages for each target.
+//! 2. `TransferBatches` collects the messages for each target.
 //! 3. A [`Ticket`] per message counts the targets that have responded, and then reports to the source.
 //!    A target that refuses a dead letter returns it to the source's shard, which sends it to the queue for
 //!    undeliverable messages. That queue takes the target's place on the ticket.

@@ -135,6 +135,10 @@ pub mod mpsc {
             self.receive(None).map_err(|_| RecvError)
         }
 
+        pub fn try_recv(&self) -> Result<T, TryRecvError> {
+            self.0.try_recv()
+        }
+
         pub fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvTimeoutError> {
             self.receive(Some(timeout))
         }

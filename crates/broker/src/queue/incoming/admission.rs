@@ -176,7 +176,7 @@ impl Gate<'_> {
         let id = self.rules.drops_duplicates.then(|| duplicates::id_of(core, message)).flatten();
         // The first resolution of a half message is final, so a second one with its ID could never be resolved. That is
         // also true if an operator brings it.
-        let half = options.features().transactions.as_ref().and_then(|_| NameHash::of(message));
+        let half = if options.role == QueueRole::HalfMessages { NameHash::of(message) } else { None };
         let is_repeated_half =
             |hash| self.claims.half_messages.contains(&hash) || half_messages::knows_half_message(core, hash);
         let is_durable = options.durable && message.persistent;

@@ -343,7 +343,9 @@ pub(in crate::queue) fn pending_commits(core: &Core) -> u64 {
 /// Returns the key by which targets recognise a committed half message of this queue, whose ID is `source`.
 pub(in crate::queue) fn commit_key(core: &Core, source: QueueId, seq: u64) -> Option<CommitKey> {
     // Delayed messages are released too, but travel as dead letters, which a full target may refuse.
-    core.options.features().transactions.as_ref()?;
+    if core.options.role != QueueRole::HalfMessages {
+        return None;
+    }
     let number = *core.states.store.tables().released().get(&seq)?;
     Some(CommitKey { source, number, completed_below: core.states.store.commits_completed_below() })
 }

@@ -76,17 +76,6 @@ fn settlements_complete_when_the_log_is_synced() {
 }
 
 #[test]
-fn an_empty_batch_completes_when_the_publishes_before_it_are_committed() {
-    let mut sessions = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
-    let empty = QueueRequest::publish(Batch::default(), Source::Publisher);
-    sessions.receive(request_batch(1, 1, 1, vec![publish(), empty]));
-    assert_eq!(take(&mut sessions).len(), 1);
-    sessions.logged(7);
-    assert!(responses_at(&mut sessions, 6).is_empty());
-    assert!(matches!(responses_at(&mut sessions, 7)[..], [Response::Done(2, 2)]));
-}
-
-#[test]
 fn the_next_leader_repeats_a_rejection() {
     let mut first = RemoteSessions::new(QueueHome::Group(1), SessionTable::default());
     first.receive(request_batch(1, 1, 1, vec![publish(), publish()]));

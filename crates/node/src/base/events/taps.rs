@@ -85,7 +85,7 @@ pub struct Taps {
 }
 
 impl Taps {
-    /// Returns a number that changes with the set of taps, so that callers can cache [`Self::watches`].
+    /// Returns a number that changes with the set of taps, so that callers can cache `watches`.
     #[inline]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)

@@ -9,7 +9,7 @@
 //! The task that notices a failure adds it here. Operators read the entries of all nodes, and the rules in
 //! `crates/server/src/admin/findings/failures.rs` report those that recur. The record is only in memory.
 //!
-//! Anyone can cause failures with ever new names, so each entry has an [`Owner`], and an owner with too many entries loses
+//! Anyone can cause failures with ever new names, so each entry has an `Owner`, and an owner with too many entries loses
 //! one of its own. Otherwise a port scan would erase the evidence of an incident.
 
 use std::cmp::Reverse;

@@ -51,7 +51,7 @@ impl Passwords {
 static HASHING_PERMITS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(warren_platform::thread::cores()));
 
-/// Runs hashing work on a blocking thread, limited by [`HASHING_PERMITS`].
+/// Runs hashing work on a blocking thread, limited by `HASHING_PERMITS`.
 ///
 /// # Errors
 /// If the work was aborted.

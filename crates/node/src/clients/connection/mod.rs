@@ -1,7 +1,7 @@
 //! One task per connection: reads input, passes it to the protocol state machine and the channels, and writes
 //! output.
 //!
-//! The task works in turns ([`Client::poll_turns`]): it reads the socket, handles its mailbox, writes, and waits. That is all
+//! The task works in turns (`Client::poll_turns`): it reads the socket, handles its mailbox, writes, and waits. That is all
 //! that publishes, deliveries, acknowledgements and confirms need. All of it is in this file, and none of it
 //! waits. Everything else is `upkeep`.
 //!

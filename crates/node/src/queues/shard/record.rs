@@ -1,7 +1,7 @@
 //! Records of the log. Each has a kind and a head:
 //!
 //! - enqueue, settle, changes: the durable changes of queues, see `broker::queue::record`
-//! - delivered: see [`delivered`]
+//! - delivered: see `delivered`
 //! - metadata rows: the encoded changes
 //! - part of metadata rows: the log indexes of the first and the last part, both u64 and little-endian; the body
 //!   holds the next bytes of the encoded changes

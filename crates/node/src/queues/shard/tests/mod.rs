@@ -330,7 +330,7 @@ impl TestShard {
         let transactions =
             Some(TransactionSettings { check_queue, timeout_ms: 1, check_interval_ms: 1, checks_max: 1000 });
         entry.settings.features = Some(Box::new(Features { transactions, ..Features::default() }));
-        entry.role = QueueRole::Delayed;
+        entry.role = QueueRole::HalfMessages;
         entry.name = "amq.fanout".into();
         let options = Options { durable: true, replicated: true, ..queue_options(&entry) };
         self.shard.insert(Arc::new(entry), Queue::new(options, NOW_MS));
