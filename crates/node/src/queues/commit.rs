@@ -388,10 +388,8 @@ impl Participants {
     async fn send(self, shared: &Shared) -> Result<(), Failure> {
         let mut sent = Vec::new();
         for (participant, part) in self.0 {
-            let Some(queue) = part.first_queue() else {
-                debug_unreachable!("each part of a commit has a queue");
-                continue;
-            };
+            // After the decision, nothing is left for a participant that only gets messages.
+            let Some(queue) = part.first_queue() else { continue };
             let (reply_to, response) = ReplyTo::requester();
             participant.send(shared, queue, Box::new(part), reply_to);
             sent.push((queue, response));

@@ -165,7 +165,7 @@ impl Model {
         let (queues, opened) = (&self.setup.queues, self.channels[channel].opened);
         let may_refuse =
             |it| self.may_refuse(it) || self.may_migrate(it, opened) || !self.has_existed_since(it, opened);
-        // docs/reference/clusters.md: "queues that drop duplicates in more than one place"
+        // docs/reference/clusters.md: "queues that drop duplicates in more than one participant"
         let has_two_places = queues.iter().filter(|spec| spec.drops_duplicates()).count() > 1;
         queues.iter().any(QueueSpec::has_named_consumers)
             || (0..queues.len()).any(may_refuse)
