@@ -118,7 +118,7 @@ impl Model {
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
     ///
-    /// docs/reference/clusters.md: "A commit can settle jobs of several places"
+    /// docs/reference/clusters.md: "A commit can settle jobs of several participants"
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, Place, bool)> + 'm {
         let is_atomic = !self.setup.limits.is_sync_relaxed;
         let acks = commit.settlements.iter().filter(move |(.., how)| is_atomic && *how == Settlement::Ack);
