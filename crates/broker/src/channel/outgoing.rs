@@ -175,7 +175,7 @@ impl OutgoingBatches {
 
     /// Appends a message for all queues of a route. The queues share one record until a message for another
     /// route follows.
-    #[inline]
+    #[inline(always)]
     pub fn append_to_all(
         &mut self,
         channel: ChannelId,

@@ -185,7 +185,7 @@ fn has_receiver(core: &Core) -> bool {
 
 impl MessageStates {
     /// Returns whether a message is in memory. Requests the chunk of its segment if it is not.
-    #[inline]
+    #[inline(always)]
     pub(super) fn ensure_in_memory(
         &mut self,
         at: SegmentPosition,

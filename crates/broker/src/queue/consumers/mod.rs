@@ -509,6 +509,7 @@ impl QueueConsumers {
     /// Assigns messages until there are none left or no consumer has capacity. A consumer without others of
     /// the same priority receives as many as possible at once. Adds the slots that received messages to
     /// `served`.
+    #[inline(always)]
     pub(super) fn serve(&mut self, source: &mut impl MessageSource, hint: u64, served: &mut Vec<usize>) {
         while !source.is_empty() {
             // No consumer has capacity.

@@ -124,7 +124,7 @@ impl DiskBudget {
     ///
     /// # Errors
     /// A temporary one.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check(&self, copied_bytes: u64, what: impl FnOnce() -> String) -> Result<(), AmqpError> {
         if self.allows(copied_bytes) {
             return Ok(());

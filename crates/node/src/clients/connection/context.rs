@@ -70,6 +70,7 @@ impl Context {
     }
 
     /// Returns a channel that the protocol machine knows to be open.
+    #[inline(always)]
     pub(super) fn channel(&mut self, number: u16) -> Result<&mut Channel, AmqpError> {
         self.channels.get_mut(number).ok_or_else(channel_not_open)
     }

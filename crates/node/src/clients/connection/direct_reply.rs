@@ -72,6 +72,7 @@ impl Context {
 
     /// Returns the generated name that replaces `reply_to` in a request, or `None` if the request does not
     /// use direct reply-to.
+    #[inline(always)]
     pub(super) fn reply_name(
         &mut self,
         number: u16,

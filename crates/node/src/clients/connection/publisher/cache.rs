@@ -103,6 +103,7 @@ impl PublishCache {
 
 impl Publisher {
     /// Prepares a publish for the cache. Its route must depend only on the exchange and the routing key.
+    #[inline(always)]
     pub(super) fn cache_publish(
         &mut self,
         context: &Context,

@@ -51,6 +51,7 @@ pub fn check_properties(properties: &Properties<'_>) -> Result<(), AmqpError> {
 
 /// Returns a changed header if necessary: without `BCC`, which receivers must not see, and with the generated
 /// reply-to name.
+#[inline(always)]
 pub(super) fn rewrite_header(
     header: &[u8],
     properties: &Properties<'_>,
@@ -68,6 +69,7 @@ pub(super) fn rewrite_header(
 
 /// Returns the expiry time of the message. An expiration of zero expires the message immediately (RabbitMQ:
 /// Time-To-Live).
+#[inline(always)]
 pub(super) fn due_at_ms(properties: &Properties<'_>, now_ms: u64) -> Result<Option<u64>, AmqpError> {
     let Some(expiration) = properties.expiration else { return Ok(None) };
     let text = String::from_utf8_lossy(expiration);
