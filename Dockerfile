@@ -3,7 +3,7 @@
 #   docker build -t warren .
 #   docker build -t warren:rabbitmq --target rabbitmq .
 
-FROM docker.io/library/rust:1-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 # Shown by `warren --version`.

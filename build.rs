@@ -16,8 +16,8 @@ fn main() {
     let rustc = rustc.ok().and_then(|output| String::from_utf8(output.stdout).ok());
     println!("cargo:rustc-env=WARREN_BUILD_COMMIT={}", variable("WARREN_COMMIT").unwrap_or_else(unknown));
     println!("cargo:rustc-env=WARREN_BUILD_TARGET={}", variable("TARGET").unwrap_or_else(unknown));
-    // The variable PROFILE is "release" for `dist` too. The folder is PROFILE/build/PACKAGE/out, where `dev` is "debug".
-    let profile = variable("OUT_DIR").and_then(|folder| Some(folder.rsplit('/').nth(3)?.to_owned()));
+    // The variable PROFILE is "release" for `dist` too. The folder is PROFILE/build/PACKAGE/HASH/out, where `dev` is "debug".
+    let profile = variable("OUT_DIR").and_then(|folder| Some(folder.rsplit('/').nth(4)?.to_owned()));
     println!("cargo:rustc-env=WARREN_BUILD_PROFILE={}", profile.unwrap_or_else(unknown));
     println!(
         "cargo:rustc-env=WARREN_BUILD_RUSTC={}",

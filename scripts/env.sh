@@ -59,7 +59,7 @@ as_root() {
 install_packages() {
     local all
     command -v apt-get >/dev/null || fail "these Debian packages, or their equivalents, are missing: $*" \
-        "Install them with the package manager of your system, and run this script again. Rust comes from https://rustup.rs." \
+        "Install them with the package manager of your system, and run this script again." \
         "On macOS: xcode-select --install && brew install protobuf"
     if ! can_be_root; then
         # With the packages for the tests, so that the user has to ask only once.
@@ -71,8 +71,7 @@ install_packages() {
     [ -n "${WARREN_REFRESHED:-}" ] || as_root apt-get update -qq || say "apt-get update failed; using the existing package lists"
     WARREN_REFRESHED=1
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null ||
-        fail "apt-get could not install: $*" "Install what is missing in another way, and run this script again." \
-            "Rust also comes from https://rustup.rs."
+        fail "apt-get could not install: $*" "Install what is missing in another way, and run this script again."
 }
 
 # Installs the packages that the function $1 prints, if there are any.
@@ -83,7 +82,7 @@ install_missing() {
     [ -z "$missing" ] || install_packages $missing
 }
 
-# Sorts lines with versions such as 1.89 or 3.4.30.
+# Sorts lines with versions such as 1.100 or 3.4.30.
 sort_versions() { sort -t . -k 1,1n -k 2,2n -k 3,3n; }
 
 # Returns whether version $1 is at least $2.
@@ -91,7 +90,7 @@ at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort_versions | head -n 1)" = "$
 
 cargo_version() { cargo --version 2>/dev/null | cut -d ' ' -f 2 || true; }
 
-# Prints the packages that the build lacks: a C++ compiler and libclang for RocksDB, protoc for the Raft messages, and Rust.
+# Prints the packages that the build lacks: a C++ compiler and libclang for RocksDB, and protoc for the Raft messages.
 missing_build_packages() {
     command -v c++ >/dev/null || echo g++
     if [ "$(uname)" = Linux ] && [ -z "${LIBCLANG_PATH:-}" ] &&
@@ -100,13 +99,7 @@ missing_build_packages() {
     fi
     [ -n "${PROTOC:-}" ] || command -v protoc >/dev/null || echo protobuf-compiler
     [ -e /etc/ssl/certs/ca-certificates.crt ] || [ ! -e /etc/debian_version ] || echo ca-certificates
-    command -v cargo >/dev/null || command -v rustup >/dev/null || rust_package
 }
-
-# Prints the package that provides a recent Rust; the package `cargo` is too old. Debian 12 keeps a current compiler for
-# building browsers, and later releases of Debian and Ubuntu have rustup. The release decides, and not apt's package
-# lists, because a new system has no lists and only root can download them.
-rust_package() { if grep -qs '^VERSION_CODENAME=bookworm' /etc/os-release; then echo cargo-web; else echo rustup; fi; }
 
 # Prints the packages that scripts/test lacks after the build.
 missing_test_packages() {
@@ -117,19 +110,18 @@ missing_test_packages() {
     [ "$(uname)" != Linux ] || command -v ip >/dev/null || echo iproute2
 }
 
-# Installs the compilers. Rust comes from the packages of the distribution, never from a script from the network.
+# Installs the compilers that the distribution has. Its Rust is too old, and the user decides whether to install rustup.
 ensure_compilers() {
     local wanted found
     command -v cargo >/dev/null || PATH=$HOME/.cargo/bin:$PATH
-    install_missing missing_build_packages
     if [ -z "$(cargo_version)" ] && command -v rustup >/dev/null; then
         rustup toolchain install stable --profile minimal --component clippy --component rustfmt
         rustup default stable
     fi
     wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml) found=$(cargo_version)
     at_least "${found:-0}" "$wanted" || fail "Warren needs cargo $wanted or newer, but found ${found:-none}." \
-        "If Rust came from rustup, run: rustup update stable" \
-        "If it came from Debian or Ubuntu, replace it, as root: apt-get update && apt-get install $(rust_package)"
+        "If you have rustup, run: rustup update stable" "Otherwise, install Rust from https://rustup.rs."
+    install_missing missing_build_packages
     mkdir -p "$CARGO_TARGET_DIR"
 }
 
@@ -145,7 +137,7 @@ ensure_build_tools() {
 discard_other_checkout() {
     local last=$CARGO_TARGET_DIR/checkout
     [ "$(cat "$last" 2>/dev/null)" != "$(pwd -P)" ] || return 0
-    rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/{warren,amqp-tests}-*
+    rm -rf "$CARGO_TARGET_DIR"/*/build/{warren,warren-*,amqp-tests}
     mkdir -p "$CARGO_TARGET_DIR"
     pwd -P >"$last"
 }
@@ -172,10 +164,19 @@ find_browser() {
     (install_packages chromium chromium-driver) || return 1
 }
 
+# Fails unless python3 has at least the version in .python-version.
+ensure_python_version() {
+    local wanted found
+    wanted=$(cat .python-version) found=$(python3 -c 'import platform; print(platform.python_version())' 2>/dev/null || true)
+    at_least "${found:-0}" "$wanted" || fail "the tests need Python $wanted or newer as python3, but found ${found:-none}." \
+        "Install it from https://www.python.org, or with pyenv, uv or conda, and put it first in PATH."
+}
+
 # Creates the virtual environment of the tests with pytest and pika, which need no compiler. Sets WARREN_PYTHON, and
 # WARREN_TEST_OLD_PIKA to a folder with the oldest pika that the examples support.
 ensure_pika() {
     local environment=$WARREN_CACHE/python
+    ensure_python_version
     install_missing missing_test_packages
     WARREN_PYTHON=$environment/bin/python
     export WARREN_TEST_OLD_PIKA=$environment/old-pika
@@ -207,7 +208,7 @@ pip_install() {
 
 # Runs Biome, the formatter and linter of the web UI, with these arguments. Installs it with npm first.
 run_biome() {
-    local version=2.6.12 folder
+    local version=2.6.13 folder
     folder=$WARREN_CACHE/biome-$version
     if [ ! -x "$folder/node_modules/.bin/biome" ]; then
         command -v npm >/dev/null || install_packages npm

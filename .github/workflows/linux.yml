@@ -17,7 +17,7 @@ jobs:
   packages:
     runs-on: ${{ inputs.runner }}
     # The packages need the glibc of the system that builds them, and Debian 12 has an older one than the runners.
-    container: rust:1-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -35,7 +35,7 @@ jobs:
     needs: packages
     runs-on: ${{ inputs.runner }}
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 2g
     timeout-minutes: 150
     steps:

@@ -65,6 +65,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v5
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
+      - run: rustup default 1.100
       - run: scripts/release macos dist
       - uses: actions/upload-artifact@v4
         with:

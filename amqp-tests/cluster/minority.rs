@@ -70,7 +70,7 @@ fn a_minority_blocks_publishers_until_it_has_a_majority() {
     nodes.start_node(1);
     runtime.block_on(async {
         let confirmed = timeout(TIMEOUT, confirm).await.expect("an answer in time").expect("a confirm");
-        assert!(matches!(confirmed, lapin::Confirmation::Ack(_)), "{confirmed:?}");
+        std::assert_matches!(confirmed, lapin::Confirmation::Ack(_));
         assert!(!connection.status().blocked());
         assert_eq!(declare(&channel, "kept").await, 1, "the message is stored once");
     });

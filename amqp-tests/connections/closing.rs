@@ -35,7 +35,7 @@ fn simultaneous_closes_end_the_connection() {
         answer.is((10, 51));
         last = conn.next(0);
     }
-    assert!(matches!(last, Event::SocketClosed), "{last:?}");
+    std::assert_matches!(last, Event::SocketClosed);
 }
 
 // As in RabbitMQ, reply texts of more than 255 octets are cut and end in three dots.

@@ -34,7 +34,8 @@ fn token(user: &str, lifetime_s: u64, scopes: &str) -> String {
 
 fn signed_with(secret: &str, user: &str, lifetime_s: u64, scopes: &str) -> String {
     let claims = json!({"sub": user, "aud": "rabbitmq", "exp": now_s() + lifetime_s, "scope": scopes});
-    encode(&Header::default(), &claims, &EncodingKey::from_secret(secret.as_bytes())).expect("a token")
+    let key = EncodingKey::from_secret(secret.as_bytes()).expect("a secret");
+    encode(&Header::default(), &claims, &key).expect("a token")
 }
 
 fn dial(broker: &Broker, password: String) -> Dial {

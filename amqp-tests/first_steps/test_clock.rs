@@ -149,7 +149,8 @@ fn ten_years_end_no_connection_and_no_token() {
     let Some(broker) = Broker::temporary_with(&config) else { return };
     let expires_s = SystemTime::UNIX_EPOCH.elapsed().expect("a time").as_secs() + 600;
     let claims = json!({"sub": "u", "aud": "w", "exp": expires_s, "scope": "w.read:*/*"});
-    let password = encode(&Header::default(), &claims, &EncodingKey::from_secret(secret.as_bytes()));
+    let key = EncodingKey::from_secret(secret.as_bytes()).expect("a secret");
+    let password = encode(&Header::default(), &claims, &key);
     let with_token = Dial { password: password.expect("a token"), ..Dial::to(broker.address()) };
     let (conn, other) = (Dial { heartbeat_s: 30, ..Dial::to(broker.address()) }.open(), with_token.open());
     let in_handshake = Dial::to(broker.address()).tcp();

@@ -20,11 +20,11 @@ from test_http_api import ADDRESS, send
 
 # The first run of an example in another language downloads and compiles its client library.
 FIRST_RUN_TIMEOUT_S = 500
-# For each language, the commands that print the versions of its tools, with the oldest versions that work.
+# For each language, the commands that print the versions of its tools, with the versions that the examples require.
 TOOLCHAINS = {
-    "java": [("javac -version", (17, 0)), ("mvn --version", (3, 6))],
-    "node": [("node --version", (18, 0)), ("npm --version", (7, 0))],
-    "go": [("go version", (1, 22))],
+    "java": [("javac -version", (25, 0)), ("mvn --version", (3, 10))],
+    "node": [("node --version", (26, 0)), ("npm --version", (11, 0))],
+    "go": [("go version", (1, 27))],
 }
 
 

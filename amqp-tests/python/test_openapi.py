@@ -10,17 +10,12 @@ import json
 import os
 import pathlib
 import subprocess
-import sys
 import time
 import urllib.parse
 
+import hypothesis
 import pika
 import pytest
-
-if sys.version_info < (3, 11):
-    pytest.skip("schemathesis needs Python 3.11", allow_module_level=True)
-
-import hypothesis
 import requests
 import schemathesis
 from brokers import PROGRAM

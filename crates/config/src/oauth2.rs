@@ -86,7 +86,7 @@ impl TokenKey {
         }
         let secret = self.bytes.trim_ascii();
         let is_secret = secret.len() >= SECRET_BYTES_MIN && !is_unsupported_key(&self.bytes);
-        is_secret.then(|| DecodingKey::from_secret(secret))
+        DecodingKey::from_secret(secret).ok().filter(|_| is_secret)
     }
 
     /// Returns the PEM data without any text before it, which some tools write.

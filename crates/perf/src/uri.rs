@@ -33,7 +33,7 @@ impl FromStr for Uri {
     fn from_str(text: &str) -> Result<Self, String> {
         let rest = text.strip_prefix("amqp://").ok_or("expected a URI that starts with amqp://")?;
         let (authority, vhost) = rest.split_once('/').map_or((rest, None), |(a, v)| (a, Some(v)));
-        let (login, address) = authority.rsplit_once('@').map_or(("guest:guest", authority), |parts| parts);
+        let (login, address) = authority.rsplit_once('@').unwrap_or(("guest:guest", authority));
         let (user, password) =
             login.split_once(':').ok_or("the password is missing, expected USER:PASSWORD@")?;
         let (host, port) = host_and_port(address)?;

@@ -45,8 +45,8 @@ impl StateFile {
             return None;
         }
         let mut value = [0; N];
-        for (number, bytes) in value.iter_mut().zip(numbers.chunks_exact(8)) {
-            *number = u64::from_le_bytes(bytes.try_into().ok()?);
+        for (number, &bytes) in value.iter_mut().zip(numbers.as_chunks().0) {
+            *number = u64::from_le_bytes(bytes);
         }
         Some(value)
     }
@@ -55,8 +55,8 @@ impl StateFile {
     pub fn write<const N: usize>(&self, sector: u32, value: [u64; N]) -> Result<(), StorageError> {
         let mut bytes = [0; SECTOR_BYTES];
         let written = N * 8 + 4;
-        for (bytes, number) in bytes.chunks_exact_mut(8).zip(value) {
-            bytes.copy_from_slice(&number.to_le_bytes());
+        for (bytes, number) in bytes.as_chunks_mut().0.iter_mut().zip(value) {
+            *bytes = number.to_le_bytes();
         }
         let crc = checksum(sector, &bytes[..N * 8]);
         bytes[N * 8..written].copy_from_slice(&crc.to_le_bytes());

@@ -18,8 +18,8 @@ pub fn program() -> PathBuf {
 }
 
 fn build() -> PathBuf {
-    // A test program is in TARGET/PROFILE/deps.
-    let target = env::current_exe().unwrap().ancestors().nth(3).unwrap().to_owned();
+    // A test program is in TARGET/PROFILE/build/PACKAGE/HASH/out.
+    let target = env::current_exe().unwrap().ancestors().nth(6).unwrap().to_owned();
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--release", "--locked", "--package", "warren", "--target-dir"]).arg(&target);
     let status = cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")).status();

@@ -2,7 +2,6 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -15,14 +14,14 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts the program that `WARREN_BIN` names, or else the `warren` in cargo's target directory or in `PATH`.
+    /// Starts the program that `WARREN_BIN` names, or else the `warren` in `PATH`.
     pub fn start() -> io::Result<Self> {
         Self::start_with(&[])
     }
 
     /// Like [`Self::start`], with further options such as `--config`. The user `guest` must remain an administrator.
     pub fn start_with(options: &[&str]) -> io::Result<Self> {
-        let mut command = Command::new(program());
+        let mut command = Command::new(std::env::var_os("WARREN_BIN").unwrap_or_else(|| "warren".into()));
         command.args(["server", "--temporary"]).args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
         if std::env::var_os("WARREN_LOGGING__FILTER").is_none() {
             command.env("WARREN_LOGGING__FILTER", "warn");
@@ -90,10 +89,4 @@ impl Drop for Broker {
         // This closes the standard input first.
         let _ = self.child.wait();
     }
-}
-
-fn program() -> PathBuf {
-    let built = || Some(std::env::current_exe().ok()?.parent()?.with_file_name("warren"));
-    let named = std::env::var_os("WARREN_BIN").map(PathBuf::from);
-    named.or_else(|| built().filter(|path| path.is_file())).unwrap_or_else(|| "warren".into())
 }

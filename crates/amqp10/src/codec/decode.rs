@@ -204,7 +204,7 @@ impl<'a> Value<'a> {
 
     /// Returns the descriptor and the value that it describes.
     pub(crate) fn described(self) -> Option<(Self, Self)> {
-        let mut reader = Some(Reader::new(self.bytes)).filter(|_| self.code == 0)?;
+        let mut reader = (self.code == 0).then(|| Reader::new(self.bytes))?;
         Self::read(&mut reader).zip(Self::read(&mut reader))
     }
 
@@ -226,7 +226,7 @@ impl<'a> Value<'a> {
     }
 
     fn checked_items(self) -> Option<Items<'a>> {
-        let mut reader = Some(Reader::new(self.content())).filter(|_| self.code >= 0xc0)?;
+        let mut reader = (self.code >= 0xc0).then(|| Reader::new(self.content()))?;
         let left = if self.is_wide() { reader.u32()? as usize } else { reader.u8()?.into() };
         // Some clients leave out the constructor of an empty array.
         let has_constructor = self.code >= 0xe0 && !reader.is_empty();

@@ -98,7 +98,7 @@ async fn the_first_seed_creates_the_cluster_after_all_seeds_have_confirmed_that_
     let script = ScriptedSeeds::of([no_cluster(), rejected(), no_cluster(), no_cluster()]);
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three, &script).await;
-    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { is_founder: true, .. }));
     assert_eq!(
         script.queried_seeds(),
         ["127.0.0.1:1002", "127.0.0.1:1003", "127.0.0.1:1002", "127.0.0.1:1003"]
@@ -107,12 +107,12 @@ async fn the_first_seed_creates_the_cluster_after_all_seeds_have_confirmed_that_
     let dir = tempfile::tempdir().unwrap();
     let script = ScriptedSeeds { unanswered: AtomicU32::new(3), ..ScriptedSeeds::of([no_cluster()]) };
     let formed = form_in(dir.path(), &three[..2], &script).await;
-    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { is_founder: true, .. }));
     assert_eq!(script.queried_seeds().len(), 4);
     // A single seed has no other seed to ask.
     let dir = tempfile::tempdir().unwrap();
     let formed = form_in(dir.path(), &three[..1], &ScriptedSeeds::default()).await;
-    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { is_founder: true, .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,7 +125,7 @@ async fn the_same_node_creates_the_cluster_whatever_the_order_of_the_seeds() {
         let script = ScriptedSeeds::of([other(), no_cluster(), no_cluster(), no_cluster()]);
         let dir = tempfile::tempdir().unwrap();
         let formed = form_in(dir.path(), &seeds, &script).await;
-        assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
+        std::assert_matches!(formed, Ok(Membership { is_founder: true, .. }));
         assert_eq!(script.queried_seeds().len(), 4);
     }
     // Nodes that list only the others agree, too.
@@ -162,7 +162,7 @@ async fn a_node_queries_its_seeds_until_one_accepts_it() {
         joined(),
     ]);
     let formed = form_in(dir.path(), &["127.0.0.1:1000", "127.0.0.1:1002"], &script).await;
-    assert!(matches!(formed, Ok(Membership { node: 4, run: 1, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { node: 4, run: 1, .. }));
     assert_eq!(
         script.queried_seeds(),
         ["127.0.0.1:1000", "127.0.0.1:1002", "127.0.0.1:1000", "127.0.0.1:1002"]
@@ -223,7 +223,7 @@ async fn a_node_that_joined_before_its_first_start_is_a_member() {
         join_before_start(&config, &cluster, &addresses(), &ScriptedSeeds::of([joined()])).await.unwrap_err();
     assert!(again.contains("already"), "{again}");
     let formed = form("node1", &cluster, dir.path(), &addresses(), &ScriptedSeeds::default(), false).await;
-    assert!(matches!(formed, Ok(Membership { node: 4, run: 1, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { node: 4, run: 1, .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,13 +237,13 @@ async fn the_first_seed_creates_no_cluster_while_other_seeds_do_not_respond() {
         ..ScriptedSeeds::of([AdminResponse::Identity(identity), joined()])
     };
     let formed = form_in(dir.path(), &seeds, &script).await;
-    assert!(matches!(formed, Ok(Membership { is_founder: false, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { is_founder: false, .. }));
     // No cluster exists: the other seeds look for one as well.
     let dir = tempfile::tempdir().unwrap();
     let script =
         ScriptedSeeds { unanswered: AtomicU32::new(60), ..ScriptedSeeds::of([no_cluster(), no_cluster()]) };
     let formed = form_in(dir.path(), &seeds, &script).await;
-    assert!(matches!(formed, Ok(Membership { is_founder: true, .. })), "{formed:?}");
+    std::assert_matches!(formed, Ok(Membership { is_founder: true, .. }));
     assert!(script.queried_seeds().len() > 60);
 }
 

@@ -175,7 +175,7 @@ impl Outbound {
     fn translation_frame(&mut self, channel: u16, content: &impl Serialize) {
         self.buf.push(frame::TRANSLATION);
         put_u16(&mut self.buf, channel);
-        put_long_str(&mut self.buf, &postcard::to_allocvec(content).expect("all lengths are known"));
+        put_long_str(&mut self.buf, &postcard::to_vec(content).expect("all lengths are known"));
         self.buf.push(frame::END);
     }
 }

@@ -120,7 +120,6 @@ impl Node {
     /// # Errors
     /// Fails if an address is in use, or the data directory is locked, unreadable, damaged or in a newer
     /// format.
-    #[must_use]
     pub fn start(
         config: Config,
         salvage: bool,

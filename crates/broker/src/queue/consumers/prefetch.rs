@@ -28,7 +28,7 @@ impl SharedPrefetch {
     pub fn try_take(&self) -> bool {
         let limit = self.limit.load(Ordering::SeqCst);
         let more = |used: i64| (limit == 0 || used < limit).then_some(used + 1);
-        self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
+        self.used.try_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
     }
 
     /// Counts messages regardless of the limit, for example those of `basic.get`.

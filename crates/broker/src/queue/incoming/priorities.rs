@@ -134,7 +134,7 @@ mod tests {
                 let expected = messages.iter().enumerate().filter(|(_, (p, _))| p.min(&max) == priority);
                 let expected: Vec<_> = expected.map(|(at, _)| at).collect();
                 prop_assert!(!expected.is_empty());
-                prop_assert_eq!(bodies(part), expected.clone());
+                prop_assert_eq!(&bodies(part), &expected);
                 all.extend(expected);
             }
             prop_assert_eq!(all.len(), messages.len());

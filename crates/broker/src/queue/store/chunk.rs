@@ -337,9 +337,9 @@ pub(crate) fn records_in_part(part: &[u8]) -> Option<Vec<(u32, &[u8])>> {
     let count = to_usize(u32::from_le_bytes(*count) & !IN_PARTS);
     let (positions, mut records) = rest.split_at_checked(count.checked_mul(4)?)?;
     let mut found = Vec::with_capacity(count);
-    for position in positions.chunks_exact(4) {
+    for &position in positions.as_chunks().0 {
         let (record, rest) = records.split_at_checked(batch::summarize(records)?.length)?;
-        found.push((u32::from_le_bytes(position.try_into().ok()?), record));
+        found.push((u32::from_le_bytes(position), record));
         records = rest;
     }
     records.is_empty().then_some(found)

@@ -58,7 +58,7 @@ impl AlarmBudget {
     /// Spends the bytes unless the total would exceed `total_max`.
     fn take(&self, bytes: u64, total_max: u64) -> bool {
         let add = |spent: u64| spent.checked_add(bytes).filter(|total| *total <= total_max);
-        self.spent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        self.spent_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 
     pub(super) fn refill(&self) {

@@ -94,7 +94,7 @@ impl DiskBudget {
     /// count until the next measurement.
     pub fn admit(&self, bytes: u64, kept_bytes: u64) -> bool {
         let take = |unclaimed: u64| unclaimed.checked_sub(bytes).filter(|left| *left > kept_bytes);
-        self.unclaimed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        self.unclaimed_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     fn unwritten_bytes(&self) -> u64 {

@@ -61,7 +61,7 @@ impl Consumers {
         let source = (!consumer.no_ack)
             .then(|| channel.unacked.source(DeliverySource { target, consumer: id, timeout_ms, is_named }));
         channel.unacked.set_time(context.now_ms);
-        let initial_timeout_ms = Some(consumer.initial_timeout_ms).filter(|_| !consumer.no_ack);
+        let initial_timeout_ms = (!consumer.no_ack).then_some(consumer.initial_timeout_ms);
         let queued_before = context.output.begin_deliveries();
         let (mut bytes, mut redelivered) = (0, 0);
         let mut stream_header = Vec::new();

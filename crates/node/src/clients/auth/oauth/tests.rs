@@ -64,7 +64,7 @@ fn token(algorithm: Algorithm, id: Option<&str>, key: &EncodingKey, claims: &Val
 }
 
 fn hmac(claims: &Value) -> Vec<u8> {
-    token(Algorithm::HS256, None, &EncodingKey::from_secret(SECRET), claims)
+    token(Algorithm::HS256, None, &EncodingKey::from_secret(SECRET).unwrap(), claims)
 }
 
 async fn login_error(oauth: &Oauth, token: &[u8]) -> String {
@@ -119,7 +119,7 @@ async fn signatures_are_checked_with_keys_of_all_algorithms() {
         (Algorithm::RS256, "r", EncodingKey::from_rsa_pem(RSA).unwrap()),
         (Algorithm::ES256, "e", EncodingKey::from_ec_pem(ec.serialize_pem().as_bytes()).unwrap()),
         (Algorithm::EdDSA, "d", EncodingKey::from_ed_pem(ed.serialize_pem().as_bytes()).unwrap()),
-        (Algorithm::HS256, "s", EncodingKey::from_secret(SECRET)),
+        (Algorithm::HS256, "s", EncodingKey::from_secret(SECRET).unwrap()),
     ];
     for (algorithm, id, key) in &signers {
         for id in [Some(*id), None] {
@@ -135,9 +135,10 @@ async fn signatures_are_checked_with_keys_of_all_algorithms() {
         assert!(oauth.identity(&changed, NOW_MS).await.is_err());
     }
     // An attacker must not be able to use a public key as an HMAC secret.
-    let forged = token(Algorithm::HS256, Some("r"), &EncodingKey::from_secret(RSA_PUBLIC), &claims());
+    let forged =
+        token(Algorithm::HS256, Some("r"), &EncodingKey::from_secret(RSA_PUBLIC).unwrap(), &claims());
     assert!(oauth.identity(&forged, NOW_MS).await.is_err());
-    let hs512 = token(Algorithm::HS512, None, &EncodingKey::from_secret(SECRET), &claims());
+    let hs512 = token(Algorithm::HS512, None, &EncodingKey::from_secret(SECRET).unwrap(), &claims());
     assert!(login_error(&oauth, &hs512).await.contains("an algorithm that is not allowed"));
     let none = b"eyJhbGciOiJub25lIn0.eyJzdWIiOiJhbm4ifQ.";
     assert!(oauth.identity(none, NOW_MS).await.is_err());
@@ -210,7 +211,7 @@ async fn a_configured_key_without_an_id_does_not_hide_fetched_keys() {
     let (url, requests) = serve(json!({"keys": [public_key("r", &rsa, Algorithm::RS256)]}));
     let oauth = Oauth::new(Oauth2 { jwks_url: Some(url), ..config(&[("", SECRET), ("own", SECRET)]) });
     let fetched = token(Algorithm::RS256, Some("r"), &rsa, &claims());
-    let own = token(Algorithm::HS256, Some("own"), &EncodingKey::from_secret(SECRET), &claims());
+    let own = token(Algorithm::HS256, Some("own"), &EncodingKey::from_secret(SECRET).unwrap(), &claims());
     assert!(oauth.identity(&own, NOW_MS).await.is_ok());
     assert_eq!(requests.load(Ordering::SeqCst), 0, "a key with this ID is configured");
     assert!(oauth.identity(&fetched, NOW_MS).await.is_ok());
@@ -238,7 +239,7 @@ async fn a_published_symmetric_key_is_ignored() {
     let secret = json!({"kty": "oct", "kid": "s", "k": "YSBzZWNyZXQgZm9yIHRoZXNlIHRlc3Rz"});
     let (url, _) = serve(json!({"keys": [secret]}));
     let oauth = Oauth::new(Oauth2 { jwks_url: Some(url), ..config(&[]) });
-    let signed = token(Algorithm::HS256, Some("s"), &EncodingKey::from_secret(SECRET), &claims());
+    let signed = token(Algorithm::HS256, Some("s"), &EncodingKey::from_secret(SECRET).unwrap(), &claims());
     assert!(login_error(&oauth, &signed).await.contains("an unknown key"));
 }
 
@@ -248,8 +249,8 @@ async fn an_unreachable_key_server_is_queried_again_later() {
     let url = format!("http://{}/keys", listener.local_addr().unwrap());
     drop(listener);
     let oauth = Oauth::new(Oauth2 { jwks_url: Some(url), ..config(&[("own", SECRET)]) });
-    let own = token(Algorithm::HS256, Some("own"), &EncodingKey::from_secret(SECRET), &claims());
-    let other = token(Algorithm::HS256, Some("x"), &EncodingKey::from_secret(SECRET), &claims());
+    let own = token(Algorithm::HS256, Some("own"), &EncodingKey::from_secret(SECRET).unwrap(), &claims());
+    let other = token(Algorithm::HS256, Some("x"), &EncodingKey::from_secret(SECRET).unwrap(), &claims());
     assert!(login_error(&oauth, &other).await.contains("an unknown key"));
     assert!(oauth.identity(&own, NOW_MS).await.is_ok(), "configured keys must work without the server");
 }

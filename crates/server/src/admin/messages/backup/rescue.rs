@@ -265,7 +265,7 @@ async fn watch_folders(shared: &Shared, cluster: &Cluster) {
     let [rescued, replaced] =
         [RESCUED_FOLDER, REPLACED_FOLDER].map(|name| shared.config.node.data_dir.join(name));
     let mut diverged_ms = None;
-    for check in 0_u64.. {
+    for check in 0..u64::MAX {
         let now_ms = shared.clock.now_ms();
         if cluster.state.has_diverged.swap(false, Ordering::Relaxed) {
             diverged_ms = Some(now_ms);
