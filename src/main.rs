@@ -135,9 +135,6 @@ fn run(command: Command) -> Result<(), CliError> {
 }
 
 fn run_server(server: ServerArgs) -> Result<(), String> {
-    // A page of 2 MiB stays resident while a few of its bytes are in use, which made a busy broker half as large again.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let (config, effective) = settings::for_server(&server)?;
     let logging = Arc::new(logging::start(&config, server.demo.is_some())?);
     rabbitmq::warn_about_ignored_settings(server.acts_as_rabbitmq);

@@ -142,15 +142,19 @@ impl ResourceMonitor {
     }
 
     /// Makes the allocator return freed memory to the system. Otherwise it only does so while the process
-    /// allocates, which may not happen while it is idle or publishers are blocked. mimalloc returns all memory that was
-    /// freed a second ago when a thread ends that has allocated.
+    /// allocates, which may not happen while it is idle or publishers are blocked. Returning gigabytes takes long, so
+    /// it happens on a thread of its own.
     fn trim_allocator(&mut self) {
         self.checks_until_trim -= 1;
         if self.checks_until_trim == 0 || self.shared.resources.alarms.is_active(Resource::Memory) {
             self.checks_until_trim = CHECKS_PER_TRIM;
-            let allocate = || drop(std::hint::black_box(Box::new(0_u8)));
+            let trim = || {
+                // mimalloc ignores the call on a thread that has never allocated.
+                drop(std::hint::black_box(Box::new(0_u8)));
+                mimalloc::collect(true);
+            };
             // If the system has no thread left, the next check tries again.
-            let _ = warren_platform::thread::Builder::new().name("trim-memory".to_owned()).spawn(allocate);
+            let _ = warren_platform::thread::Builder::new().name("trim-memory".to_owned()).spawn(trim);
         }
     }
 
