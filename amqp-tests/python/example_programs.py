@@ -16,6 +16,8 @@ URL = f"amqp://{HOST}:{PORT}"
 # Maven runs too briefly to gain from the optimising compiler of the JVM, which would double its CPU time.
 ENVIRONMENT = {"MAVEN_OPTS": "-XX:TieredStopAtLevel=1", **os.environ, "AMQP_URL": URL, "PYTHONUNBUFFERED": "1"}
 TIMEOUT_S = 60
+# pika 1.3 decodes timestamps with a function that Python has since deprecated. All other warnings fail a test.
+OLD_PIKA_WARNING = "ignore:datetime.datetime.utcfromtimestamp:DeprecationWarning"
 
 
 @pytest.fixture
@@ -55,7 +57,8 @@ def newest_pika(name, *arguments):
 
 
 def oldest_pika(name, *arguments):
-    return ["env", f"PYTHONPATH={old_pika_folder()}", *newest_pika(name, *arguments)]
+    *python, script = newest_pika(name)
+    return ["env", f"PYTHONPATH={old_pika_folder()}", *python, "-W", OLD_PIKA_WARNING, script, *arguments]
 
 
 def old_pika_folder():

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 from brokers import PROGRAM, ROOT
-from example_programs import ENVIRONMENT, TIMEOUT_S, blocks, check_times, old_pika_folder, output, rust, shown
+from example_programs import ENVIRONMENT, OLD_PIKA_WARNING, TIMEOUT_S, blocks, check_times, old_pika_folder, output, rust, shown
 from example_programs import clean, connection, newest_pika, oldest_pika, with_pika, with_pika_and_lapin  # noqa: F401
 from test_http_api import ADDRESS, send
 
@@ -30,6 +30,7 @@ def test_the_test_of_the_readme_passes(is_oldest):
     """The plugin comes from its sources here. amqp-tests/packages tests it as an installed wheel."""
     folders = [str(ROOT / "testkits/python"), *([old_pika_folder()] if is_oldest else [])]
     command = ["env", f"PYTHONPATH={os.pathsep.join(folders)}", f"WARREN_BIN={PROGRAM}", sys.executable, "-m", "pytest", "-q"]
+    command += ["-W", OLD_PIKA_WARNING] if is_oldest else []
     plugins = ["--disable-plugin-autoload", "-p", "warren_broker.plugin", "-p", "no:cacheprovider"]
     assert output([*command, *plugins, ROOT / "examples/python/test_unpaid_order.py"])[-1].startswith("1 passed in ")
 

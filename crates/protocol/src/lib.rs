@@ -3,7 +3,7 @@
 //!
 //! - `wire`, `table`, `properties`: data types, which are read in place and kept unchanged
 //! - `json`: conversion between argument tables and JSON
-//! - `frame`, `method`, `fast_path`, `frame_templates`, `content`: frames, methods, and publishes assembled
+//! - `frame`, `method`, `method_writer`, `fast_path`, `frame_templates`, `content`: frames, methods, and publishes assembled
 //!   from frames
 //! - `inbound`: from the bytes of a socket to [`inbound::Input`]; `outbound`: from answers and deliveries to
 //!   bytes
@@ -26,6 +26,7 @@ mod heartbeat;
 pub mod inbound;
 pub mod json;
 pub mod method;
+mod method_writer;
 pub mod negotiation;
 pub mod outbound;
 pub mod properties;

@@ -1,11 +1,12 @@
 //! Methods. All except those in `fast_path` are decoded by amq-protocol, after their fields have been
 //! validated here.
 
-use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
+use amq_protocol::protocol::{AMQPClass, parse_class};
 
 use super::error::{AmqpError, MethodId};
 use super::frame::{self, cannot_decode, frame_error};
 use super::inbound::InboundError;
+use super::method_writer::put_payload;
 use super::reply_code::ReplyCode;
 use super::table::{self, TableError};
 use super::wire::{Reader, put_u16, put_u32};
@@ -42,17 +43,13 @@ pub fn decode(payload: &[u8]) -> Result<AMQPClass, InboundError> {
 
 /// Appends a complete method frame.
 pub fn put_method(out: &mut Vec<u8>, channel: u16, method: &AMQPClass) {
-    let Ok(written) = gen_class(method)(Vec::<u8>::new().into()) else {
-        // Writing to memory fails only for lengths that the constructors do not allow.
-        debug_assert!(false, "method cannot be written: {method:?}");
-        return;
-    };
-    let (payload, _) = written.into_inner();
-    out.reserve(payload.len() + frame::OVERHEAD);
     out.push(frame::METHOD);
     put_u16(out, channel);
-    put_u32(out, u32::try_from(payload.len()).unwrap_or(u32::MAX));
-    out.extend_from_slice(&payload);
+    put_u32(out, 0);
+    let start = out.len();
+    put_payload(out, method);
+    let length = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
+    out[start - 4..start].copy_from_slice(&length.to_be_bytes());
     out.push(frame::END);
 }
 
@@ -150,7 +147,7 @@ fn signature(id: MethodId) -> Option<&'static [u8]> {
 
 #[cfg(test)]
 mod tests {
-    use amq_protocol::protocol::{basic, queue};
+    use amq_protocol::protocol::basic;
 
     use super::*;
 
@@ -215,11 +212,33 @@ mod tests {
         assert_eq!(refused(&declare).0, "SYNTAX_ERROR - field table is nested too deep");
     }
 
+    /// Returns a payload in which all arguments differ, each text ends with `last`, and `bits` are set.
+    fn sample(id: MethodId, signature: &[u8], last: u8, bits: u8) -> Vec<u8> {
+        let mut out = [id.0.to_be_bytes(), id.1.to_be_bytes()].concat();
+        for (letter, field) in (b'a'..).zip(signature) {
+            match field {
+                b's' => out.extend([2, letter, last]),
+                b'S' => out.extend([0, 0, 0, 2, letter, last]),
+                b't' => out.extend([0, 0, 0, 4, 2, letter, last, b'V']),
+                b'H' => out.extend([0, letter]),
+                b'L' => out.extend([0, 0, 0, letter]),
+                b'Q' => out.extend([0, 0, 0, 0, 0, 0, 0, letter]),
+                b'b' => out.push(bits),
+                _ => out.push(letter),
+            }
+        }
+        out
+    }
+
     #[test]
-    fn methods_survive_encoding() {
-        let declare = queue::Declare { queue: "q".into(), durable: true, nowait: true, ..Default::default() };
-        let declare = AMQPClass::Queue(queue::AMQPMethod::Declare(declare));
-        assert_eq!(decode(&payload(&declare)), Ok(declare.clone()));
-        assert_eq!(method_id(&declare), (50, 10));
+    fn every_method_survives_encoding_also_with_nul_in_its_strings() {
+        let ids = (0..=90).flat_map(|class| (0..=120).map(move |method| (class, method)));
+        for (id, signature) in ids.filter_map(|id| Some((id, signature(id)?))) {
+            for (last, bit) in [b'x', 0].into_iter().flat_map(|last| (0..5).map(move |bit| (last, bit))) {
+                let (_, method) = parse_class(&sample(id, signature, last, 1 << bit)[..]).unwrap();
+                assert_eq!(method_id(&method), id);
+                assert_eq!(decode(&payload(&method)), Ok(method));
+            }
+        }
     }
 }
