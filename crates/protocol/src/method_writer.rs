@@ -1,13 +1,14 @@
 //! Encodes the payload of a method frame.
 //!
-//! amq-protocol refuses to write a short string that contains NUL. RabbitMQ accepts such strings, and so does Warren.
-//! Suppose that a client publishes with such a routing key: another client's `basic.get-ok` must repeat the key, and
-//! cannot be left out, because its content frames follow. Methods with short strings or tables are therefore written here.
+//! amq-protocol refuses to encode a short string that contains NUL, but Warren accepts such strings and repeats them in
+//! its replies. Suppose that a client consumes with NUL in its consumer tag: without the `basic.consume-ok` that repeats
+//! the tag, the client would wait forever. All methods with short strings or tables are therefore encoded here.
+//!
+//! For speed, `outbound` writes the methods that carry a message directly from the stored bytes.
 
 use amq_protocol::protocol::{AMQPClass, gen_class};
 use amq_protocol::types::{FieldTable, LongString, ShortString};
 
-use super::method::method_id;
 use super::table;
 use super::wire::{put_long_str, put_short_str, put_u16};
 
@@ -19,13 +20,14 @@ pub(super) fn put_payload(out: &mut Vec<u8>, method: &AMQPClass) {
         connection::AMQPMethod as C, exchange::AMQPMethod as E, queue::AMQPMethod as Q,
     };
     const TICKET: &dyn Argument = &0_u16;
+    const EMPTY_STRING: &dyn Argument = &0_u8;
 
     let arguments: &[&dyn Argument] = match method {
         Connection(C::Start(m)) => {
             &[&m.version_major, &m.version_minor, &m.server_properties, &m.mechanisms, &m.locales]
         }
         Connection(C::StartOk(m)) => &[&m.client_properties, &m.mechanism, &m.response, &m.locale],
-        Connection(C::Open(m)) => &[&m.virtual_host, &0_u8, &[false]],
+        Connection(C::Open(m)) => &[&m.virtual_host, EMPTY_STRING, &[false]],
         Connection(C::Close(m)) => &[&m.reply_code, &m.reply_text, &m.class_id, &m.method_id],
         Connection(C::Blocked(m)) => &[&m.reason],
         Connection(C::UpdateSecret(m)) => &[&m.new_secret, &m.reason],
@@ -74,9 +76,8 @@ pub(super) fn put_payload(out: &mut Vec<u8>, method: &AMQPClass) {
             return out.extend_from_slice(&written.into_inner().0);
         }
     };
-    let (class_id, method_id) = method_id(method);
-    put_u16(out, class_id);
-    put_u16(out, method_id);
+    put_u16(out, method.get_amqp_class_id());
+    put_u16(out, method.get_amqp_method_id());
     arguments.iter().for_each(|argument| argument.put(out));
 }
 
