@@ -135,7 +135,7 @@ pub fn strip_prefix<'a>(bytes: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
 /// Truncates a text to at most `bytes_max` bytes, at a character boundary.
 #[must_use]
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
-    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    &text[..text.floor_char_boundary(bytes_max)]
 }
 
 #[cfg(test)]

@@ -314,9 +314,8 @@ impl FailureRecorder {
             [&mut failure.text, &mut failure.hint].into_iter().chain(&mut client.name).chain(&mut client.user)
         {
             if text.len() > TEXT_BYTES_MAX {
-                let end = (0..=TEXT_BYTES_MAX).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
                 // The dots tell the redaction that a quotation may have no end.
-                *text = format!("{}...", &text[..end]);
+                *text = format!("{}...", warren_protocol::wire::truncate(text, TEXT_BYTES_MAX));
             }
         }
         let owner =
