@@ -1,7 +1,7 @@
 //! All output for the client after its login.
 //!
 //! Receipts and errors keep the order of their frames, so they wait in one queue, behind the confirms that they depend on. So
-//! do the acknowledgements of a transaction. Messages do not wait, but nothing may be written while one is incomplete.
+//! do acknowledgements. Messages do not wait, but nothing may be written while one is incomplete.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -52,6 +52,8 @@ pub(crate) struct Replies {
     queued_bytes: usize,
     /// The publishes up to this number are answered.
     confirmed: u64,
+    /// The queued settlements wait for the publishes up to this number.
+    awaited_by_settlements: u64,
     has_refusals: bool,
     /// The rest of the body of the `MESSAGE` that is being written.
     missing_bytes: u64,
@@ -61,7 +63,7 @@ pub(crate) struct Replies {
 
 impl Replies {
     /// While the close waits for confirms, the end of the socket must not be read. A client may commit, disconnect and leave at
-    /// once, and the acknowledgements of its transaction would be dropped each time.
+    /// once, and its waiting acknowledgements would be dropped each time.
     pub(crate) fn wants_input(&self) -> bool {
         self.queued_bytes < QUEUED_BYTES_MAX && !self.has_queued_close()
     }
@@ -88,6 +90,14 @@ impl Replies {
 
     pub(crate) fn push_receipt(&mut self, id: Option<&str>, wires: &mut Wires) {
         id.into_iter().for_each(|id| self.push(Step::Receipt(id.into()), wires));
+    }
+
+    /// Queues a settlement behind all `publishes` so far. A worker may send its result and then acknowledge its job without
+    /// waiting. If the acknowledgement took effect first, a full queue or a crash would lose both the result and the job.
+    pub(crate) fn push_settlement(&mut self, settlement: Settlement, publishes: u64, wires: &mut Wires) {
+        self.awaited_by_settlements = publishes;
+        self.push(Step::Confirms(publishes + 1..=publishes), wires);
+        self.push(Step::Settle(settlement), wires);
     }
 
     fn advance(&mut self, wires: &mut Wires) {
@@ -119,26 +129,31 @@ impl Replies {
         self.last_frame = Some(last_frame);
     }
 
-    pub(crate) fn on_confirm(&mut self, last: u64, is_ack: bool, wires: &mut Wires) {
+    pub(crate) fn on_confirm(&mut self, last: u64, is_ack: bool, has_job: bool, wires: &mut Wires) {
         if !is_ack {
-            self.fail_publishes(last, &refusal(), wires);
+            self.fail_publishes(last, &refusal(), has_job, wires);
         }
         self.confirmed = last;
         self.advance(wires);
     }
 
     /// A return comes just before the confirm of its publish.
-    pub(crate) fn on_return(&mut self, error: &Error, wires: &mut Wires) {
-        self.fail_publishes(self.confirmed + 1, error, wires);
+    pub(crate) fn on_return(&mut self, error: &Error, has_job: bool, wires: &mut Wires) {
+        self.fail_publishes(self.confirmed + 1, error, has_job, wires);
     }
 
-    /// Ends the connection if the client waits for one of the unanswered publishes up to `last`. Others are dropped silently, as
+    /// Ends the connection if the client waits for one of the unanswered publishes up to `last`, or if one may be the result
+    /// of a job: a settlement is queued, or `has_job` says that one can still follow. Other publishes are dropped silently, as
     /// in AMQP without confirms: one full queue must not disconnect all publishers of its exchange.
-    fn fail_publishes(&mut self, last: u64, error: &Error, wires: &mut Wires) {
+    fn fail_publishes(&mut self, last: u64, error: &Error, has_job: bool, wires: &mut Wires) {
         self.has_refusals = true;
-        if matches!(self.steps.front(), Some(Step::Confirms(numbers)) if *numbers.start() <= last) {
-            let receipt =
-                self.steps.iter().find_map(|step| if let Step::Receipt(id) = step { Some(id) } else { None });
+        let is_awaited =
+            matches!(self.steps.front(), Some(Step::Confirms(numbers)) if *numbers.start() <= last);
+        if is_awaited || has_job || self.awaited_by_settlements > self.confirmed {
+            let receipt = self.steps.iter().find_map(|step| match step {
+                Step::Receipt(id) | Step::Disconnect(id) => Some(id),
+                _ => None,
+            });
             let frame = error.encode(receipt.map(|id| ("receipt-id", &**id)));
             error.report(true, wires);
             self.clear();

@@ -251,13 +251,14 @@ impl Session {
         subscriptions::split_message_id(id).ok_or_else(invalid)?;
         match transaction {
             Some(name) => self.transactions.add_settlement(name, id, outcome)?,
-            None => self.subscriptions.take(id, &self.settings.session, outcome)?.send(wires),
+            None => {
+                let settlement = self.subscriptions.take(id, &self.settings.session, outcome)?;
+                self.replies.push_settlement(settlement, self.publishes, wires);
+            }
         }
         Ok(())
     }
 
-    /// The acknowledgements wait for the confirms of all messages. If one of these is refused, or the node fails in between, the
-    /// job comes again; the other order could lose its result.
     fn commit(&mut self, frame: &Frame<'_>, wires: &mut Wires) -> Result<(), Error> {
         let mut transaction = self.transactions.end(frame)?;
         let take =
@@ -270,10 +271,8 @@ impl Session {
             self.publishes += transaction.publishes;
             self.replies.push(Step::Confirms(first..=self.publishes), wires);
         }
-        let steps = settlements.into_iter().map(Step::Settle);
-        steps
-            .chain(transaction.receipts.into_iter().map(Step::Receipt))
-            .for_each(|step| self.replies.push(step, wires));
+        settlements.into_iter().for_each(|it| self.replies.push_settlement(it, self.publishes, wires));
+        transaction.receipts.into_iter().for_each(|id| self.replies.push(Step::Receipt(id), wires));
         Ok(())
     }
 
@@ -281,7 +280,9 @@ impl Session {
         match output {
             BrokerOutput::Deliver(delivery) => self.deliver(&delivery, wires),
             BrokerOutput::Body(piece) => self.replies.continue_body(piece, wires),
-            BrokerOutput::Confirm { last, is_ack } => self.replies.on_confirm(last, is_ack, wires),
+            BrokerOutput::Confirm { last, is_ack } => {
+                self.replies.on_confirm(last, is_ack, self.subscriptions.has_unsettled(), wires);
+            }
             BrokerOutput::Method(AMQPClass::Basic(method)) => self.on_basic(method, wires),
             BrokerOutput::Method(AMQPClass::Queue(method)) => self.on_queue(&method, wires),
             BrokerOutput::Response(Response::ChannelClosed(error)) => {
@@ -338,8 +339,8 @@ impl Session {
             basic::AMQPMethod::Return(returned) if returned.reply_text.as_str() == "NO_ROUTE" => {
                 let name = returned.routing_key.as_str();
                 self.declared.remove(name);
-                self.replies
-                    .on_return(&Error::of_broker(&not_found(format!("queue '{name}' was deleted"))), wires);
+                let error = Error::of_broker(&not_found(format!("queue '{name}' was deleted")));
+                self.replies.on_return(&error, self.subscriptions.has_unsettled(), wires);
             }
             _ => {}
         }

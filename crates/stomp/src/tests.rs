@@ -227,6 +227,23 @@ fn cumulative_settlements_stay_within_their_subscription() {
     assert_eq!(peers.inputs(), ["nack 4 true"]);
 }
 
+#[test]
+fn an_ack_waits_for_the_confirms_of_earlier_sends() {
+    let (send, ack) = ("SEND\ndestination:/topic/t\n\n\0", "ACK\nid:T_a@@S@@1\n\n\0");
+    // The client's `ACK` may be read before or after the broker's answer.
+    for (before, after) in [(ack, ""), ("", ack)] {
+        for (is_ack, input) in [(true, "ack 1"), (false, "close")] {
+            let mut peers = Peers::open();
+            peers.deliver("T_a", 1, &Properties::default());
+            peers.write(&format!("{send}{before}"));
+            assert_eq!(peers.inputs(), ["publish "]);
+            peers.confirm(1, is_ack);
+            peers.write(after);
+            assert_eq!(peers.inputs(), [input]);
+        }
+    }
+}
+
 const JOB: &str = "BEGIN\ntransaction:t\n\n\0ACK\nid:T_a@@S@@1\ntransaction:t\n\n\0SEND\ndestination:/topic/t\ntransaction:t\n\nresult\0";
 
 #[test]
