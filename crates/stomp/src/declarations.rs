@@ -8,6 +8,7 @@ use md5::{Digest, Md5};
 use warren_protocol::translation::short;
 
 use crate::Settings;
+use crate::destination::TOPIC_EXCHANGE;
 use crate::error::Error;
 use crate::frame::{Frame, HEADERS_MAX};
 
@@ -50,11 +51,14 @@ pub(crate) fn is_durable(frame: &Frame<'_>) -> Result<bool, Error> {
     Ok(is_durable)
 }
 
-/// Returns the name of the queue for a subscription to an exchange. It is RabbitMQ's, a digest of the Erlang term
-/// `{"key", "id"}`, so that durable subscriptions find their queues after a migration.
-pub(crate) fn subscription_queue(key: &str, id: &str) -> String {
-    let mut term = vec![131, 104, 2];
-    for text in [key, id] {
+/// Returns the name of the queue for a subscription to an exchange: a digest of an Erlang tuple with these strings.
+///
+/// RabbitMQ uses `{"key", "id"}`, and so does Warren for `/topic`, so that durable subscriptions find their queues after a
+/// migration. Any other exchange is a third string, or subscriptions to two exchanges would take each other's messages.
+pub(crate) fn subscription_queue(key: &str, id: &str, exchange: &str) -> String {
+    let exchange = Some(exchange).filter(|name| *name != TOPIC_EXCHANGE);
+    let mut term = vec![131, 104, 2 + u8::from(exchange.is_some())];
+    for text in [key, id].into_iter().chain(exchange) {
         match u16::try_from(text.len()) {
             Ok(length @ 1..) => {
                 term.extend([107].into_iter().chain(length.to_be_bytes()).chain(text.bytes()));

@@ -10,7 +10,7 @@ pub(crate) const TEMP_QUEUE: &str = "/temp-queue/";
 const REPLY_QUEUE: &str = "/reply-queue/";
 /// The beginnings of the destinations to which a client can send.
 const PREFIXES: [&str; 5] = ["/exchange", "/topic", "/queue", "/amq/queue", REPLY_QUEUE];
-const TOPIC_EXCHANGE: &str = "amq.topic";
+pub(crate) const TOPIC_EXCHANGE: &str = "amq.topic";
 const ENCODED: &AsciiSet = &CONTROLS.add(b'/').add(b'%');
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

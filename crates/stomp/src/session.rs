@@ -204,8 +204,10 @@ impl Session {
             self.private_queues += 1;
             name = match (chosen, frame.header("id")) {
                 (Some(name), _) => name.to_owned(),
-                (None, Some(id)) if durable => subscription_queue(&key, id),
-                (None, _) => subscription_queue(&self.settings.session, &self.private_queues.to_string()),
+                (None, Some(id)) if durable => subscription_queue(&key, id, &exchange),
+                (None, _) => {
+                    subscription_queue(&self.settings.session, &self.private_queues.to_string(), &exchange)
+                }
             };
             // As in RabbitMQ, several clients can share a named queue for a topic.
             let is_private =

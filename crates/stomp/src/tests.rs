@@ -397,9 +397,9 @@ fn the_destination_of_a_message_leads_to_the_same_place() {
 }
 
 #[test]
-fn durable_subscriptions_have_the_queue_names_of_rabbitmq() {
-    assert_eq!(
-        subscription_queue("durable", "test.subscription"),
-        "stomp-subscription-tMbeqL30tjlgaXMmaFM6Ew"
-    );
+fn durable_subscriptions_have_a_queue_for_each_exchange_and_rabbitmqs_name_for_topics() {
+    let [topic, red, blue] = ["amq.topic", "red", "blue"]
+        .map(|exchange| subscription_queue("durable", "test.subscription", exchange));
+    assert_eq!(topic, "stomp-subscription-tMbeqL30tjlgaXMmaFM6Ew");
+    assert!(red != blue && red != topic);
 }
