@@ -54,6 +54,25 @@ fn a_message_with_a_receipt_and_a_durable_subscription_survive_a_kill() {
 }
 
 #[test]
+fn a_refused_subscription_deletes_its_queue_only_if_it_is_new() {
+    let Some(broker) = Broker::temporary() else { return };
+    let subscribe = "SUBSCRIBE id:s durable:true";
+    let queues_after = |headers: &str, error: &str| {
+        let mut client = Stomp::open(broker.port("STOMP"));
+        client.send(&format!("{subscribe} {headers}"), b"");
+        assert!(client.last_error().contains(error), "{headers}");
+        HttpApi::of(&broker).get("/queues").1.as_array().expect("a list").len()
+    };
+    assert_eq!(queues_after("destination:/exchange/none/k", "no exchange 'none'"), 0);
+    let bad_consumer = "destination:/topic/k x-queue-type:quorum x-partition-index:0";
+    assert_eq!(queues_after(bad_consumer, "x-partition-index"), 0);
+    let mut client = Stomp::open(broker.port("STOMP"));
+    client.call(&format!("{subscribe} destination:/topic/k x-queue-type:quorum"), b"");
+    client.call("UNSUBSCRIBE id:s", b"");
+    assert_eq!(queues_after(bad_consumer, "x-partition-index"), 1);
+}
+
+#[test]
 fn a_job_stays_if_its_result_is_refused() {
     let Some(broker) = Broker::temporary() else { return };
     let conn = broker.connect();

@@ -9,11 +9,11 @@ use warren_protocol::table;
 use warren_protocol::translation::{BrokerOutput, ClientSettings, Login, Response, Translator, Wires};
 use warren_protocol::wire::truncate;
 
-use crate::Settings;
 use crate::error::Error;
 use crate::frame::{self, Frame, Parser, VERSIONS};
 use crate::replies::Step;
 use crate::session::Session;
+use crate::{CLEANUP_CHANNEL, Settings};
 
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// The headers of a frame grow by at most this much when they become one frame of AMQP.
@@ -217,7 +217,7 @@ impl Translator for Connection {
         }
     }
 
-    fn handle(&mut self, _channel: u16, output: BrokerOutput<'_>, wires: &mut Wires) {
+    fn handle(&mut self, channel: u16, output: BrokerOutput<'_>, wires: &mut Wires) {
         match (output, &mut self.phase) {
             (BrokerOutput::Method(AMQPClass::Connection(method)), _) => {
                 self.on_connection_method(&method, wires);
@@ -232,7 +232,7 @@ impl Translator for Connection {
                     wires.client.push(b'\n');
                 }
             }
-            (output, Phase::Open(session)) => session.on_output(output, wires),
+            (output, Phase::Open(session)) if channel != CLEANUP_CHANNEL => session.on_output(output, wires),
             _ => {}
         }
     }

@@ -36,8 +36,10 @@ pub use connection::Connection;
 pub use frame::output_length;
 use warren_protocol::connection::Limits;
 
-/// The only channel.
+/// The channel for all frames of the client.
 const CHANNEL: u16 = 1;
+/// Cleans up after an error has closed [`CHANNEL`]. Its answers are ignored, so that the client gets the original error.
+const CLEANUP_CHANNEL: u16 = 2;
 
 /// The settings of the broker that a connection needs.
 #[derive(Debug)]

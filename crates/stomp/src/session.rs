@@ -6,7 +6,7 @@ use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, queue};
 use warren_protocol::error::not_found;
 use warren_protocol::outbound::Outbound;
 use warren_protocol::properties::body_size;
-use warren_protocol::translation::{BrokerOutput, Delivery, Response, Wires, short};
+use warren_protocol::translation::{BrokerOutput, Delivery, Request, Response, Wires, short};
 
 use crate::declarations::{consumer_arguments, declare, is_durable, subscription_queue};
 use crate::destination::{Destination, Kind, TEMP_QUEUE};
@@ -16,7 +16,7 @@ use crate::message::{self, Envelope};
 use crate::replies::{Replies, Step};
 use crate::subscriptions::{self, AckMode, Outcome, Subscription, Subscriptions};
 use crate::transactions::Transactions;
-use crate::{CHANNEL, Settings};
+use crate::{CHANNEL, CLEANUP_CHANNEL, Settings};
 
 /// A client that uses more queues declares them again.
 const DECLARED_QUEUES_MAX: usize = 1000;
@@ -37,6 +37,13 @@ enum Awaited {
 }
 
 #[derive(Debug)]
+struct NewQueue {
+    name: String,
+    /// The broker has answered that it had no such queue before the declaration.
+    was_missing: bool,
+}
+
+#[derive(Debug)]
 pub(crate) struct Session {
     settings: Settings,
     /// STOMP 1.2 has other headers for acknowledgements.
@@ -45,6 +52,8 @@ pub(crate) struct Session {
     transactions: Transactions,
     replies: Replies,
     awaited: Option<Awaited>,
+    /// The queue of the subscription that is being started, unless it is exclusive or has existed before.
+    new_queue: Option<NewQueue>,
     /// The queues of `/queue/` that this connection has declared.
     declared: BTreeSet<Box<str>>,
     publishes: u64,
@@ -61,6 +70,7 @@ impl Session {
             transactions: Transactions::new(settings.transaction_bytes_max),
             replies: Replies::default(),
             awaited: None,
+            new_queue: None,
             declared: BTreeSet::new(),
             publishes: 0,
             private_queues: 0,
@@ -212,7 +222,12 @@ impl Session {
             // As in RabbitMQ, several clients can share a named queue for a topic.
             let is_private =
                 chosen.is_none() || frame.header("destination").is_some_and(|it| it.starts_with("/exchange"));
-            wires.send(CHANNEL, declare(&name, durable, is_private, frame, &self.settings)?);
+            let declaration = declare(&name, durable, is_private, frame, &self.settings)?;
+            if !declaration.exclusive {
+                wires.broker.request(CHANNEL, &Request::DescribeQueue(name.clone()));
+                self.new_queue = Some(NewQueue { name: name.clone(), was_missing: false });
+            }
+            wires.send(CHANNEL, declaration);
             let (queue, exchange, routing_key) = (short(&name), short(&exchange), short(&key));
             wires.send(
                 CHANNEL,
@@ -287,12 +302,29 @@ impl Session {
             }
             BrokerOutput::Method(AMQPClass::Basic(method)) => self.on_basic(method, wires),
             BrokerOutput::Method(AMQPClass::Queue(method)) => self.on_queue(&method, wires),
+            BrokerOutput::Response(Response::Queue(found)) => {
+                self.new_queue.iter_mut().for_each(|queue| queue.was_missing = found.is_none());
+            }
             BrokerOutput::Response(Response::ChannelClosed(error)) => {
                 self.awaited = None;
                 wires.send(CHANNEL, channel::CloseOk {});
+                self.delete_new_queue(wires);
                 self.replies.fail(&Error::of_broker(&error), wires);
             }
             _ => {}
+        }
+    }
+
+    /// Deletes the queue that a refused subscription has created. If only its consumer was refused, the queue is bound already,
+    /// and would collect messages for ever. A queue that has existed before holds the messages of an earlier subscription.
+    fn delete_new_queue(&mut self, wires: &mut Wires) {
+        if let Some(NewQueue { name, was_missing: true }) = self.new_queue.take() {
+            let queue = short(&name);
+            wires.send(CLEANUP_CHANNEL, channel::Open::default());
+            wires.send(
+                CLEANUP_CHANNEL,
+                queue::Delete { queue, if_unused: true, if_empty: false, nowait: true },
+            );
         }
     }
 
@@ -366,6 +398,7 @@ impl Session {
     }
 
     fn on_done(&mut self, wires: &mut Wires) {
+        self.new_queue = None;
         if let Some(Awaited::Done { receipt }) = self.awaited.take() {
             self.replies.push_receipt(receipt.as_deref(), wires);
         }
