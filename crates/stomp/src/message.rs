@@ -1,9 +1,12 @@
 //! Converts the headers of `SEND` to properties, and properties to the headers of `MESSAGE`. Bodies pass unchanged.
 
+use std::borrow::Cow;
+
 use warren_protocol::properties::{Properties, encode_header};
 use warren_protocol::table;
-use warren_protocol::translation::{Delivery, header_text, put_text_header};
+use warren_protocol::translation::{Delivery, Wires, header_text, put_text_header};
 
+use crate::CHANNEL;
 use crate::destination;
 use crate::error::Error;
 use crate::frame::{Frame, end_head, put_header};
@@ -28,6 +31,54 @@ const PROPERTIES: [&str; 12] = [
 /// through the headers of its message.
 const RESERVED: [&str; 7] =
     ["subscription", "destination", "message-id", "redelivered", "ack", "content-length", "user-id"];
+
+/// A `SEND` that has been checked. In a transaction, it waits in this form for the commit.
+#[derive(Debug)]
+pub(crate) struct Publish<'a> {
+    pub(crate) exchange: Cow<'a, str>,
+    pub(crate) key: Cow<'a, str>,
+    pub(crate) is_mandatory: bool,
+    pub(crate) header: Vec<u8>,
+    pub(crate) body: Cow<'a, [u8]>,
+    /// The header `expires` in Unix milliseconds; 0 means never.
+    pub(crate) expires_ms: u64,
+}
+
+impl Publish<'_> {
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.exchange.len() + self.key.len() + self.header.len() + self.body.len()
+    }
+
+    pub(crate) fn into_owned(self) -> Publish<'static> {
+        let (exchange, key) = (self.exchange.into_owned().into(), self.key.into_owned().into());
+        Publish { exchange, key, body: self.body.into_owned().into(), ..self }
+    }
+
+    /// Publishes the message with the time that it has left. Returns false if it has expired already: with an `expiration` of
+    /// 0, a waiting consumer would still get it.
+    pub(crate) fn send(mut self, wires: &mut Wires) -> bool {
+        if self.expires_ms > 0 {
+            let left_ms = self.expires_ms.saturating_sub(wires.now_ms);
+            if left_ms == 0 {
+                let text = "A message was dropped, because the time in 'expires' had passed: check the sender's clock, or use 'expiration'.";
+                Error::new("Message expired", text).report(true, wires);
+                return false;
+            }
+            let (mut properties, left) =
+                (Properties::parse(&self.header).unwrap_or_default(), left_ms.to_string());
+            // An `expiration` that is no number stays, so that the broker answers with its usual error.
+            let is_longer =
+                |text| str::from_utf8(text).is_ok_and(|it| it.parse().is_ok_and(|ms| left_ms < ms));
+            if properties.expiration.is_none_or(is_longer) {
+                properties.expiration = Some(left.as_bytes());
+                self.header = encode_header(self.body.len() as u64, &properties);
+            }
+        }
+        let (exchange, key) = (self.exchange.as_bytes(), self.key.as_bytes());
+        wires.broker.publish(CHANNEL, exchange, key, self.is_mandatory, &self.header, &self.body);
+        true
+    }
+}
 
 /// Returns the content header for a `SEND`. `reply_queue` replaces its header `reply-to`.
 pub(crate) fn content_header(frame: &Frame<'_>, reply_queue: Option<&str>) -> Result<Vec<u8>, Error> {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, queue};
 use warren_protocol::error::not_found;
-use warren_protocol::outbound::Outbound;
 use warren_protocol::properties::body_size;
 use warren_protocol::translation::{BrokerOutput, Delivery, Request, Response, Wires, short};
 
@@ -12,7 +11,7 @@ use crate::declarations::{consumer_arguments, declare, is_durable, subscription_
 use crate::destination::{Destination, Kind, TEMP_QUEUE};
 use crate::error::Error;
 use crate::frame::Frame;
-use crate::message::{self, Envelope};
+use crate::message::{self, Envelope, Publish};
 use crate::replies::{Replies, Step};
 use crate::subscriptions::{self, AckMode, Outcome, Subscription, Subscriptions};
 use crate::transactions::Transactions;
@@ -158,24 +157,21 @@ impl Session {
             }
         }
         let header = message::content_header(frame, reply_queue)?;
+        let expires_ms = frame.number("expires")?.unwrap_or(0);
         if kind == Kind::Queue {
             self.declare_once(&key, frame, wires)?;
         }
         // The queue may have been deleted since its declaration, and a receipt would then stand for nothing.
         let is_mandatory = kind == Kind::Queue;
-        let publish = |out: &mut Outbound| {
-            out.publish(CHANNEL, exchange.as_bytes(), key.as_bytes(), is_mandatory, &header, frame.body);
-        };
+        let publish = Publish { exchange, key, is_mandatory, header, body: frame.body.into(), expires_ms };
         let receipt = frame.header("receipt");
         if let Some(name) = transaction {
-            let mut frames = Outbound::new(self.settings.limits.frame_max);
-            publish(&mut frames);
-            return self.transactions.add_publish(name, &frames, receipt);
+            return self.transactions.add_publish(name, publish, receipt);
         }
-        publish(&mut wires.broker);
-        self.publishes += 1;
+        let first = self.publishes + 1;
+        self.publishes += u64::from(publish.send(wires));
         if receipt.is_some() {
-            self.replies.push(Step::Confirms(self.publishes..=self.publishes), wires);
+            self.replies.push(Step::Confirms(first..=self.publishes), wires);
             self.replies.push_receipt(receipt, wires);
         }
         Ok(())
@@ -277,17 +273,16 @@ impl Session {
     }
 
     fn commit(&mut self, frame: &Frame<'_>, wires: &mut Wires) -> Result<(), Error> {
-        let mut transaction = self.transactions.end(frame)?;
+        let transaction = self.transactions.end(frame)?;
         let take =
             |(id, outcome): &(Box<str>, _)| self.subscriptions.take(id, &self.settings.session, *outcome);
         let settlements: Vec<_> =
             transaction.settlements.iter().map(take).collect::<Result<_, _>>().map_err(Error::fatal)?;
-        if transaction.publishes > 0 {
-            wires.broker.buf.append(&mut transaction.frames);
-            let first = self.publishes + 1;
-            self.publishes += transaction.publishes;
-            self.replies.push(Step::Confirms(first..=self.publishes), wires);
+        let first = self.publishes + 1;
+        for publish in transaction.publishes {
+            self.publishes += u64::from(publish.send(wires));
         }
+        self.replies.push(Step::Confirms(first..=self.publishes), wires);
         settlements.into_iter().for_each(|it| self.replies.push_settlement(it, self.publishes, wires));
         transaction.receipts.into_iter().for_each(|id| self.replies.push(Step::Receipt(id), wires));
         Ok(())

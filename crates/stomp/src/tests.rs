@@ -349,6 +349,30 @@ fn headers_become_properties_and_return() {
 }
 
 #[test]
+fn expires_limits_the_time_to_live_from_the_moment_of_the_publish() {
+    let cases = [
+        ("expires:0", Some(None)),
+        ("expires:5000", Some(Some("3000"))),
+        ("expires:5000\nexpiration:9000", Some(Some("3000"))),
+        ("expires:5000\nexpiration:10", Some(Some("10"))),
+        ("expires:2000", None),
+    ];
+    for (headers, expected) in cases {
+        let mut peers = Peers::open();
+        peers.write(&format!(
+            "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/topic/t\ntransaction:t\nreceipt:r\n{headers}\n\n\0"
+        ));
+        peers.wires.now_ms = 2000;
+        peers.write("COMMIT\ntransaction:t\n\n\0");
+        let inputs = peers.take_inputs();
+        let expiration =
+            inputs.iter().find_map(Input::publish).map(|it| Properties::parse(it.header).unwrap().expiration);
+        assert_eq!(expiration, expected.map(|it| it.map(str::as_bytes)), "{headers}");
+        assert_eq!(peers.read() == receipt("r"), expected.is_none(), "{headers}");
+    }
+}
+
+#[test]
 fn a_publisher_cannot_forge_headers_or_frames() {
     let (mut peers, mut headers) = (Peers::open(), Vec::new());
     let plain = peers.deliver("T_a", 1, &Properties::default());

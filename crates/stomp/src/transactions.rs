@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use warren_protocol::outbound::Outbound;
-
 use crate::error::Error;
 use crate::frame::Frame;
+use crate::message::Publish;
 use crate::subscriptions::Outcome;
 
 /// The memory for a transaction, a settlement or a receipt, without its name.
@@ -13,9 +12,7 @@ const ENTRY_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    /// Encoded publishes, and their number.
-    pub(crate) frames: Vec<u8>,
-    pub(crate) publishes: u64,
+    pub(crate) publishes: Vec<Publish<'static>>,
     /// The receipts that the publishes have asked for.
     pub(crate) receipts: Vec<Box<str>>,
     /// Message IDs. They are looked up only at the commit, because one may stand for many deliveries, and a client could take and
@@ -79,13 +76,12 @@ impl Transactions {
     pub(crate) fn add_publish(
         &mut self,
         name: &str,
-        publish: &Outbound,
+        publish: Publish<'_>,
         receipt: Option<&str>,
     ) -> Result<(), Error> {
         let transaction =
-            self.grow(name, publish.buf.len() + receipt.map_or(0, |id| ENTRY_BYTES + id.len()))?;
-        transaction.frames.extend_from_slice(&publish.buf);
-        transaction.publishes += 1;
+            self.grow(name, publish.bytes() + receipt.map_or(0, |id| ENTRY_BYTES + id.len()))?;
+        transaction.publishes.push(publish.into_owned());
         transaction.receipts.extend(receipt.map(Box::from));
         Ok(())
     }
