@@ -16,6 +16,7 @@
 //! - `session`: the commands after the login; `subscriptions`, `transactions`: their state
 //! - `replies`: writes to the client, and keeps receipts in order
 //! - `message`: conversion of messages in both directions; `declarations`: the headers that describe queues and consumers
+//! - `unsupported`: the headers that are refused
 //! - `frame`, `destination`, `error`: what their names say
 
 mod connection;
@@ -30,6 +31,7 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod unsupported;
 
 use amq_protocol::types::AMQPValue;
 pub use connection::Connection;

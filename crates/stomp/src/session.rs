@@ -15,7 +15,7 @@ use crate::message::{self, Envelope, Publish};
 use crate::replies::{Replies, Step};
 use crate::subscriptions::{self, AckMode, Outcome, Subscription, Subscriptions};
 use crate::transactions::Transactions;
-use crate::{CHANNEL, CLEANUP_CHANNEL, Settings};
+use crate::{CHANNEL, CLEANUP_CHANNEL, Settings, unsupported};
 
 /// A client that uses more queues declares them again.
 const DECLARED_QUEUES_MAX: usize = 1000;
@@ -143,6 +143,7 @@ impl Session {
         }
         let (Destination { kind, exchange, key }, transaction) =
             (destination_of(frame)?, self.transactions.of(frame)?);
+        unsupported::check(frame, kind)?;
         let mut reply_queue = None;
         if let Some(id) = frame.header("reply-to").filter(|id| id.starts_with(TEMP_QUEUE)) {
             let tag = subscriptions::check_tag("reply-to", subscriptions::tag_for(id))?;
@@ -194,6 +195,7 @@ impl Session {
 
     fn subscribe(&mut self, frame: &Frame<'_>, wires: &mut Wires) -> Result<(), Error> {
         let (durable, Destination { kind, exchange, key }) = (is_durable(frame)?, destination_of(frame)?);
+        unsupported::check(frame, kind)?;
         let (tag, ack_mode, arguments) =
             (subscriptions::tag_of(frame)?, AckMode::of(frame)?, consumer_arguments(frame)?);
         let prefetch_count = frame.number("prefetch-count")?.unwrap_or(0);

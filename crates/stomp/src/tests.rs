@@ -373,6 +373,27 @@ fn expires_limits_the_time_to_live_from_the_moment_of_the_publish() {
 }
 
 #[test]
+fn headers_that_are_not_applied_are_refused_unless_they_ask_for_nothing() {
+    let cases = [
+        ("SUBSCRIBE\nselector:colour = 'blue'", true),
+        ("SUBSCRIBE\nbrowser:true", true),
+        ("SUBSCRIBE\nno-local:true", true),
+        ("SUBSCRIBE\nactivemq.subscriptionName:n", true),
+        ("SEND\nAMQ_SCHEDULED_DELAY:5000", true),
+        ("SUBSCRIBE\nselector:\nbrowser:false\nactivemq.prefetchSize:1", false),
+        ("SUBSCRIBE\nactivemq.subscriptionName:n\ndurable:true", false),
+        ("SEND\nselector:s\nAMQ_SCHEDULED_DELAY:0", false),
+    ];
+    for (start, is_refused) in cases {
+        let mut peers = Peers::open();
+        peers.write(&format!("{start}\nid:c\ndestination:/topic/t\n\n\0"));
+        assert_eq!(peers.read().contains("message:Unsupported header"), is_refused, "{start}");
+        // A refusal reaches the broker only as a report for operators.
+        assert_eq!(peers.take_inputs().iter().all(|input| input.channel() == 0), is_refused, "{start}");
+    }
+}
+
+#[test]
 fn a_publisher_cannot_forge_headers_or_frames() {
     let (mut peers, mut headers) = (Peers::open(), Vec::new());
     let plain = peers.deliver("T_a", 1, &Properties::default());
