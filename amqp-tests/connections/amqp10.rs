@@ -66,7 +66,7 @@ fn the_bare_message_outlasts_a_delay_retries_a_death_a_shovel_a_move_and_a_backu
     assert_eq!(peer.publish(0, &[start, bare.clone()].concat()), ACCEPTED);
     assert_eq!(ch.counts("work").0, 0);
     broker.advance(600_000);
-    assert_eq!(peer.subscribe(&reader(1, "work")).at(5).at(7), &Null, "only a stream applies the filter");
+    peer.subscribe(&receiver(1, "work"));
     for (has_failed, count) in [(false, 0), (false, 0), (true, 0), (true, 1)] {
         assert_eq!(
             find_section(&peer.receive(composite(MODIFIED, [Bool(has_failed)])), HEADER).at(4),
@@ -138,6 +138,7 @@ fn refusals_end_only_their_link_and_operators_see_them() {
         (sender(1, "/exchanges/amq.topic"), "amqp:unauthorized-access"),
         (receiver(1, "none"), "amqp:not-found"),
         (receiver(1, "own"), "amqp:resource-locked"),
+        (reader(1, "full"), "amqp:precondition-failed"),
         (
             receiver(1, "").with(5, composite(SOURCE, [text("full")]).with(6, symbol("copy"))),
             "amqp:not-implemented",

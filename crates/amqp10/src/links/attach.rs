@@ -27,6 +27,9 @@ const FILTERS: [(&str, &str); 3] = [
     ("rabbitmq:stream-match-unfiltered", "x-stream-match-unfiltered"),
 ];
 
+const TOPIC_REMEDY: &str =
+    "send to /exchanges/NAME/KEY, and bind a queue for each subscription to that exchange";
+
 /// The end of a link at the broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Node {
@@ -42,6 +45,17 @@ pub(super) enum Node {
     Management,
 }
 
+impl Node {
+    /// Returns the name of the existing queue that the address names.
+    pub(super) fn queue(&self) -> Option<&str> {
+        match self {
+            Self::Queue(name) => Some(name),
+            Self::Target(Target { exchange, key }) if exchange.is_empty() => Some(key),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Attach {
     name: String,
@@ -52,8 +66,6 @@ pub(super) struct Attach {
     node: Node,
     /// The encoded frame, from which the answer repeats parts.
     encoded: Vec<u8>,
-    /// Only a stream applies filters.
-    is_stream: bool,
 }
 
 impl Attach {
@@ -81,7 +93,7 @@ impl Attach {
         if fields.0[4].unsigned() == Some(1_u8) && !self.is_always_settled {
             return unsupported("rcv-settle-mode second");
         }
-        if self.name.len() > NAME_BYTES_MAX || self.arguments(true).len() > context.table_bytes_max() {
+        if self.name.len() > NAME_BYTES_MAX || self.arguments().len() > context.table_bytes_max() {
             return Err(refused("its name, properties or filters are too long"));
         }
         let terminus = match (fields.0[self.terminus_position()].composite(), self.is_receiver) {
@@ -112,6 +124,10 @@ impl Attach {
                 refused(&format!("the source must be /queues/NAME, not '{}'", text.unwrap_or_default()))
             })?),
         };
+        self.check_source()?;
+        if matches!(self.node, Node::Temporary | Node::Replies) {
+            self.check_queue_type(false)?;
+        }
         Ok(self.node.clone())
     }
 
@@ -146,30 +162,83 @@ impl Attach {
 
     /// Returns the filters for streams, each with its key, its entry in [`FILTERS`] and its value.
     fn filters(&self) -> impl Iterator<Item = (Value<'_>, (&str, &str), Value<'_>)> {
-        self.terminus().0[7].entries().filter_map(|(key, filter)| {
-            let (descriptor, value) = filter.described().unwrap_or((key, filter));
-            values::to_field(value)?;
-            Some((key, FILTERS.into_iter().find(|(name, _)| descriptor.text() == Some(name))?, value))
-        })
+        self.terminus().0[7].entries().filter_map(stream_filter)
     }
 
-    pub(super) fn has_filters(&self) -> bool {
-        self.filters().next().is_some()
+    /// Refuses a source that asks for something that no queue does. The standard lets the broker leave it out of the answer
+    /// instead. But few clients check the answer, and a consumer whose filter is ignored removes the messages of all others.
+    fn check_source(&self) -> Result<(), Error> {
+        if !self.is_receiver {
+            return Ok(());
+        }
+        let source = self.terminus();
+        for (key, filter) in source.0[7]
+            .entries()
+            .filter(|entry| self.node == Node::Replies || stream_filter(*entry).is_none())
+        {
+            let (name, value) =
+                (key.text().unwrap_or_default(), filter.described().map_or(filter, |(_, value)| value));
+            if name == "no-local" {
+                return Err(self.unsupported(
+                    "the filter 'no-local'",
+                    "mark your own messages with a property, and skip them",
+                ));
+            }
+            // Some clients send an empty selector if the application has set none.
+            if !filter.is_null() && !value.text().is_some_and(|text| text.trim().is_empty()) {
+                let remedy = "bind a queue to a topic or headers exchange, or read a stream with rabbitmq:stream-filter";
+                return Err(self.unsupported(&format!("the filter '{name}'"), remedy));
+            }
+        }
+        if matches!(source.0[8].composite(), Some((Kind::Accepted | Kind::Rejected, _))) {
+            return Err(self.unsupported(
+                "the default outcome accepted or rejected",
+                "settle each message with an outcome",
+            ));
+        }
+        // This is how JMS asks for a subscription that outlasts its link, or that several links share.
+        if self.wants_topic() && (source.0[1].unsigned() > Some(0_u32) || source.0[10].has_symbol("shared")) {
+            return Err(self.unsupported("a durable or shared subscription", TOPIC_REMEDY));
+        }
+        Ok(())
     }
 
-    /// Whether the client wants to read messages without removing them.
-    pub(super) fn wants_copies(&self) -> bool {
-        self.terminus().0[6].text() == Some("copy")
+    fn wants_topic(&self) -> bool {
+        let capabilities = self.terminus().0[if self.is_receiver { 10 } else { 6 }];
+        capabilities.has_symbol("topic") || capabilities.has_symbol("temporary-topic")
+    }
+
+    /// Refuses a link that needs another type of queue. Each consumer of a stream gets all messages and removes none, as with a
+    /// topic or a browser. A browser accepts all that it reads, whatever the answer says, and would empty any other queue.
+    pub(super) fn check_queue_type(&self, is_stream: bool) -> Result<(), Error> {
+        let (feature, remedy) = match (self.terminus().0[6].text().filter(|_| self.is_receiver), is_stream) {
+            (_, false) if self.wants_topic() => ("the capability 'topic'", TOPIC_REMEDY),
+            (Some("copy"), false) => ("browsing (distribution-mode copy)", "use a stream, or the web UI"),
+            (Some("move"), true) => {
+                ("distribution-mode move", "a stream keeps its messages, so use a classic or quorum queue")
+            }
+            _ => return Ok(()),
+        };
+        Err(self.unsupported(feature, remedy))
+    }
+
+    pub(super) fn depends_on_queue_type(&self) -> bool {
+        self.check_queue_type(false).is_err() || self.check_queue_type(true).is_err()
+    }
+
+    fn unsupported(&self, feature: &str, remedy: &str) -> Error {
+        let address = truncate(self.terminus().0[0].text().unwrap_or("a dynamic node"), 100);
+        Condition::NotImplemented.with(format!("'{address}' does not support {feature}: {remedy}"))
     }
 
     /// Returns the arguments of the consumer as a raw table.
-    fn arguments(&self, is_stream: bool) -> Vec<u8> {
+    fn arguments(&self) -> Vec<u8> {
         let properties = self.fields().0[13].entries().filter_map(|(key, value)| match key.text()? {
             "rabbitmq:priority" => Some(("x-priority", value)),
             "rabbitmq:consumer-timeout" => Some(("x-consumer-timeout", value)),
             name => name.starts_with("x-").then_some((name, value)),
         });
-        let filters = self.filters().filter(|_| is_stream).map(|(_, (_, name), value)| (name, value));
+        let filters = self.filters().map(|(_, (_, name), value)| (name, value));
         let mut table = Vec::new();
         properties.chain(filters).for_each(|(name, value)| values::put_named(&mut table, name, value));
         table
@@ -177,9 +246,8 @@ impl Attach {
 
     /// Starts the consumer without credit. It always acknowledges, so that a message for a settled link stays in its queue
     /// until it is sent.
-    pub(super) fn consume(&mut self, queue: &str, is_stream: bool, channel: u16, context: &mut Context<'_>) {
-        self.is_stream = is_stream;
-        let arguments = table::to_field_table(&self.arguments(is_stream)).unwrap_or_default();
+    pub(super) fn consume(&self, queue: &str, channel: u16, context: &mut Context<'_>) {
+        let arguments = table::to_field_table(&self.arguments()).unwrap_or_default();
         let consumer_tag = short(if self.node == Node::Temporary { TEMPORARY_TAG } else { &self.name });
         context.request(channel, &Request::SetCredit(Credit::default()));
         context.send(
@@ -241,7 +309,7 @@ impl Attach {
             });
             2 * applied.count()
         });
-        let filters = if self.is_stream { Item::Encoded(&filters) } else { Item::Null };
+        let filters = if self.filters().next().is_some() { Item::Encoded(&filters) } else { Item::Null };
         terminus[7..10].copy_from_slice(&[
             filters,
             Item::Composite(Kind::Released, &[]),
@@ -270,6 +338,14 @@ impl Attach {
         }
         transport.put(Kind::Attach, &fields, context);
     }
+}
+
+fn stream_filter<'a>(
+    (key, filter): (Value<'a>, Value<'a>),
+) -> Option<(Value<'a>, (&'a str, &'a str), Value<'a>)> {
+    let (descriptor, value) = filter.described().unwrap_or((key, filter));
+    values::to_field(value)?;
+    Some((key, FILTERS.into_iter().find(|(name, _)| descriptor.text() == Some(name))?, value))
 }
 
 fn fields_of(composite: Value<'_>) -> Fields<'_> {

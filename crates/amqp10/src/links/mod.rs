@@ -120,7 +120,15 @@ impl Link {
                 State::Publishing(Publisher::new(channel, target, incoming))
             }
         };
-        match node {
+        match node.queue().filter(|_| request.depends_on_queue_type()) {
+            Some(name) => context.request(channel, &Request::DescribeQueue(name.to_owned())),
+            None => Self::ask_for_node(request, channel, context),
+        }
+        Ok(())
+    }
+
+    fn ask_for_node(request: &Attach, channel: u16, context: &mut Context<'_>) {
+        match request.node().clone() {
             Node::Management | Node::Relay => {}
             Node::Temporary => {
                 context.send(channel, queue::Declare { exclusive: true, ..Default::default() });
@@ -128,10 +136,7 @@ impl Link {
             Node::Target(Target { exchange, key }) => {
                 context.request(channel, &Request::CheckTarget { exchange, key });
             }
-            Node::Queue(name) if request.has_filters() || request.wants_copies() => {
-                context.request(channel, &Request::DescribeQueue(name));
-            }
-            Node::Queue(name) => request.consume(&name, false, channel, context),
+            Node::Queue(name) => request.consume(&name, channel, context),
             Node::Replies => {
                 let queue = attach::REPLY_QUEUE.into();
                 context.send(
@@ -141,7 +146,6 @@ impl Link {
                 context.request(channel, &Request::ReplyName);
             }
         }
-        Ok(())
     }
 
     fn continue_attach(
@@ -152,7 +156,7 @@ impl Link {
         context: &mut Context<'_>,
     ) {
         use BrokerOutput::Method;
-        let Some(request) = &mut self.request else { return };
+        let Some(request) = &self.request else { return };
         let mut new_queue = None;
         match (output, request.node().clone()) {
             (Method(AMQPClass::Channel(channel::AMQPMethod::OpenOk(_))), Node::Management | Node::Relay)
@@ -164,20 +168,16 @@ impl Link {
             (Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(declared))), _) => {
                 let name = self.temporary_queue.insert(declared.queue.to_string());
                 let State::Publishing(publisher) = &mut self.state else {
-                    return request.consume(name, false, channel, context);
+                    return request.consume(name, channel, context);
                 };
                 publisher.set_target(Target::of_queue(name.clone()));
             }
-            (BrokerOutput::Response(Response::Queue(queue)), Node::Queue(name)) => {
-                let is_stream = queue.as_ref().is_some_and(|it| it.kind == "stream");
-                // A browser accepts all that it reads, whatever the answer says, and would empty the queue.
-                if request.wants_copies() && queue.is_some() && !is_stream {
-                    let text = format!(
-                        "queue '{name}' cannot be browsed (distribution-mode copy): use a stream, or the web UI"
-                    );
-                    return self.check(Err(Condition::NotImplemented.with(text)), transport, context);
-                }
-                return request.consume(&name, is_stream, channel, context);
+            (BrokerOutput::Response(Response::Queue(queue)), _) => {
+                // If the queue is missing, the next request gets the usual error.
+                let result =
+                    queue.as_ref().map_or(Ok(()), |it| request.check_queue_type(it.kind == "stream"));
+                let result = result.map(|()| Self::ask_for_node(request, channel, context));
+                return self.check(result, transport, context);
             }
             (BrokerOutput::Response(Response::ReplyName(name)), _) => new_queue = Some(name.as_str()),
             _ => return,

@@ -1,6 +1,6 @@
 //! Bad input ends as little as possible, and is reported.
 
-use warren_protocol::translation::{Request, Translator};
+use warren_protocol::translation::{BrokerOutput, QueueInfo, Request, Response, Translator};
 use warren_test_support::amqp10::Term::{Binary, Bool, List, Map, Null, Raw, Uint};
 use warren_test_support::amqp10::*;
 
@@ -61,6 +61,47 @@ fn each_mistake_ends_its_link_its_session_or_the_connection() {
             "case {number}"
         );
         assert_eq!(peers.translator.incomplete_bytes(), 0);
+    }
+}
+
+#[test]
+fn a_link_is_refused_if_its_queue_would_not_do_what_it_asks_for() {
+    let source = || composite(SOURCE, [text("q")]);
+    let with = |source| receiver(2, "").with(5, source);
+    let filter =
+        |name, value| with(source().with(7, Map(vec![symbol(name), section(0x468c_0000_0004, value)])));
+    let topic = || source().with(10, symbol("topic"));
+    let to_topic =
+        |address| sender(2, "").with(6, composite(TARGET, [text(address)]).with(6, symbol("topic")));
+    // An empty text means that the link is accepted.
+    let cases = [
+        (filter("selector", text("colour = 'blue'")), "stream", "filter 'selector': bind a queue"),
+        (filter("no-local", List(vec![])), "classic", "filter 'no-local': mark your own"),
+        (filter("selector", text("")), "classic", ""),
+        (with(topic()), "classic", "capability 'topic': send to /exchanges/"),
+        (with(topic()), "stream", ""),
+        (with(topic().with(1, Uint(2))), "stream", "durable or shared"),
+        (with(topic().with(4, Bool(true))), "classic", "capability 'topic'"),
+        (to_topic("q"), "quorum", "capability 'topic'"),
+        (to_topic("q"), "stream", ""),
+        (to_topic("/exchanges/x"), "classic", ""),
+        (with(source().with(6, symbol("move"))), "stream", "distribution-mode move"),
+        (with(source().with(6, symbol("move"))), "classic", ""),
+        (with(source().with(8, composite(ACCEPTED, []))), "classic", "default outcome"),
+        (with(source().with(8, composite(MODIFIED, [Bool(true)])).with(10, symbol("queue"))), "classic", ""),
+    ];
+    for (number, (attach, kind, reason)) in cases.into_iter().enumerate() {
+        let mut peers = Peers::attached();
+        peers.send(&attach);
+        let mut requests = peers.requests();
+        if requests == [Request::DescribeQueue("q".to_owned())] {
+            let queue = QueueInfo { kind: kind.to_owned(), ..QueueInfo::default() };
+            peers.output(3, BrokerOutput::Response(Response::Queue(Some(Box::new(queue)))));
+            requests = peers.requests();
+        }
+        let goes_on = matches!(requests[..], [Request::SetCredit(_) | Request::CheckTarget { .. }]);
+        assert_eq!(goes_on, reason.is_empty(), "case {number}");
+        assert!(peers.frames().pop().unwrap_or(Null).at(2).at(1).str().contains(reason), "case {number}");
     }
 }
 

@@ -154,6 +154,9 @@ impl Session {
         tag: &str,
         entry: &QueueEntry,
     ) -> Result<ConsumerSpec, AmqpError> {
+        if self.context.endpoint.is_translated() {
+            check_stream_filters(&consume.arguments, entry)?;
+        }
         let priority = priority(&consume.arguments, entry)?;
         let is_limited = self.context.channel(number)?.shared_prefetch.is_limited();
         check_global_limit(entry, is_limited)?;
@@ -470,4 +473,19 @@ fn integer_argument(
 fn invalid_argument(name: &str, entry: &QueueEntry, reason: &str) -> AmqpError {
     let queue = describe_object("queue", &entry.name, &entry.vhost);
     precondition_failed(format!("invalid arg '{name}' for {queue}: {reason}")).about_queue(&entry.name)
+}
+
+/// Refuses the filters of a stream on another queue, whose consumer would get and remove all messages. Only clients of AMQP 0-9-1
+/// may send them there, because RabbitMQ accepts that.
+fn check_stream_filters(arguments: &FieldTable, entry: &QueueEntry) -> Result<(), AmqpError> {
+    match ["x-stream-offset", "x-stream-filter"].into_iter().find(|name| arguments.contains_key(name)) {
+        Some(name) if !entry.settings.is_stream() => {
+            let queue = describe_object("queue", &entry.name, &entry.vhost);
+            let text = format!(
+                "{queue} is not a stream, so it cannot apply {name}: remove that filter, or consume from a stream"
+            );
+            Err(precondition_failed(text).about_queue(&entry.name))
+        }
+        _ => Ok(()),
+    }
 }
