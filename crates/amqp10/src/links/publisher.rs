@@ -93,7 +93,10 @@ impl Publisher {
         };
         self.message_bytes = message.bytes.len().max(self.message_bytes - self.message_bytes / 8);
         let id = message.unsettled_id();
-        match (self.publish(message, context).map_err(|error| error.with_origin(Origin::Message)), id) {
+        match (
+            self.publish(message, transport, context).map_err(|error| error.with_origin(Origin::Message)),
+            id,
+        ) {
             // One link may serve all targets of an application, so a wrong address must not end it.
             (Err(error), Some(id)) if error.condition() == Condition::PreconditionFailed => {
                 context.report(&error);
@@ -109,14 +112,32 @@ impl Publisher {
         }
     }
 
-    fn publish(&mut self, message: Received<'_>, context: &mut Context<'_>) -> Result<(), Error> {
+    fn publish(
+        &mut self,
+        message: Received<'_>,
+        transport: &Transport,
+        context: &mut Context<'_>,
+    ) -> Result<(), Error> {
         let (id, sections) =
             (message.unsettled_id(), Sections::parse(&message.bytes, context.table_bytes_max())?);
         let target = self
             .target
             .as_ref()
             .map_or_else(|| target_of(&sections).map(Cow::Owned), |it| Ok(Cow::Borrowed(it)))?;
-        let (header, body) = (message::to_header(&sections, context.table_bytes_max())?, sections.body());
+        let now_ms = context.wires.now_ms;
+        sections.check_delivery_time(now_ms)?;
+        // With an `expiration` of 0, a waiting consumer would still get the message. Its sender gets no error, because any
+        // message with a short life can expire on its way.
+        if sections.ms_until_expiry(now_ms) == Some(0) {
+            let text = "a message was dropped, because its absolute-expiry-time had passed: check the sender's clock, or set only ttl";
+            context.report(&Condition::PreconditionFailed.with(text).with_origin(Origin::Message));
+            if let Some(id) = id {
+                transport.put_disposition(true, (id, id), Item::Composite(Kind::Accepted, &[]), context);
+            }
+            return Ok(());
+        }
+        let (header, body) =
+            (message::to_header(&sections, now_ms, context.table_bytes_max())?, sections.body());
         let (broker, exchange, key) =
             (&mut context.wires.broker, target.exchange.as_bytes(), target.key.as_bytes());
         match message.bytes {

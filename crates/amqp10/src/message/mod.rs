@@ -28,6 +28,7 @@ const REPLY_TO: usize = 4;
 pub(crate) const CORRELATION_ID: usize = 5;
 const CONTENT_TYPE: usize = 6;
 const CONTENT_ENCODING: usize = 7;
+const ABSOLUTE_EXPIRY_TIME: usize = 8;
 const CREATION_TIME: usize = 9;
 const GROUP_ID: usize = 10;
 

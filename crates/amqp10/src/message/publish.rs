@@ -23,7 +23,7 @@ const BODY_START_BYTES: usize = 1024;
 pub(super) type Headers<'a> = BTreeMap<&'a str, Vec<u8>>;
 
 /// Returns the payload of the content header. Fails if it is longer than `bytes_max`.
-pub(crate) fn to_header(sections: &Sections<'_>, bytes_max: usize) -> Result<Vec<u8>, Error> {
+pub(crate) fn to_header(sections: &Sections<'_>, now_ms: u64, bytes_max: usize) -> Result<Vec<u8>, Error> {
     let (header, fields) = (sections.header.fields(), sections.properties());
     let mut headers = headers_of_bare_message(&fields, sections.application_properties);
     let annotations = add_annotations(sections.annotations, &mut headers);
@@ -39,7 +39,9 @@ pub(crate) fn to_header(sections: &Sections<'_>, bytes_max: usize) -> Result<Vec
             Condition::UnauthorizedAccess.with("user_id property is longer than the name of any user")
         );
     }
-    let expiration = header.optional(2, "ttl", Value::unsigned::<u32>)?.map(|ms| ms.to_string());
+    let ttl_ms = header.optional(2, "ttl", Value::unsigned::<u32>)?.map(u64::from);
+    let expiration =
+        ttl_ms.into_iter().chain(sections.ms_until_expiry(now_ms)).min().map(|ms| ms.to_string());
     let [message_id, correlation_id] = [MESSAGE_ID, CORRELATION_ID].map(|at| id_to_text(fields.0[at]));
     let reply_queue = fields.0[REPLY_TO].text().and_then(address::queue_in);
     let properties = Properties {

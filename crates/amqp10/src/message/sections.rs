@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use warren_protocol::wire::Reader;
 
+use super::ABSOLUTE_EXPIRY_TIME;
 use crate::codec::{Data, Fields, Kind, Value};
 use crate::error::{Condition, Error};
 
@@ -79,6 +80,38 @@ impl<'a> Sections<'a> {
 
     pub(crate) fn properties(&self) -> Fields<'a> {
         self.properties.fields()
+    }
+
+    /// Returns the milliseconds until the `absolute-expiry-time`. Older versions of Qpid Proton send 0 for none.
+    pub(crate) fn ms_until_expiry(&self, now_ms: u64) -> Option<u64> {
+        match self.properties().0[ABSOLUTE_EXPIRY_TIME].data() {
+            Data::Timestamp(ms @ 1..) => Some(ms.cast_unsigned().saturating_sub(now_ms)),
+            _ => None,
+        }
+    }
+
+    /// Fails if the annotations ask for a later delivery, as JMS, Artemis or Azure Service Bus would provide it. Only a delayed
+    /// exchange can keep a message back, and the translator does not know the type of the target.
+    pub(crate) fn check_delivery_time(&self, now_ms: u64) -> Result<(), Error> {
+        for (key, value) in self.annotations.entries() {
+            let (name, ms_max) = match key.text() {
+                Some(name @ ("x-opt-delivery-time" | "x-opt-scheduled-enqueue-time")) => (name, now_ms),
+                Some(name @ "x-opt-delivery-delay") => (name, 0),
+                _ => continue,
+            };
+            let ms = match value.data() {
+                Data::Null => Some(0),
+                Data::Int(ms) => Some(ms.try_into().unwrap_or(0)),
+                Data::Long(ms) | Data::Timestamp(ms) => Some(ms.try_into().unwrap_or(0)),
+                _ => value.unsigned::<u64>(),
+            };
+            if ms.is_none_or(|ms| ms > ms_max) {
+                return Err(Condition::PreconditionFailed.with(format!(
+                    "the annotation '{name}' is not supported: send the message with the annotation 'x-delay' to an exchange of the type x-delayed-message"
+                )));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn value(&self) -> Value<'a> {

@@ -2,8 +2,9 @@
 
 use amq_protocol::protocol::{AMQPClass, basic};
 use warren_protocol::inbound::Input;
+use warren_protocol::properties::Properties;
 use warren_protocol::translation::{BrokerOutput, Credit, Request, Response, Translator};
-use warren_test_support::amqp10::Term::{Bool, Null, Uint};
+use warren_test_support::amqp10::Term::{Bool, Long, Map, Null, Raw, Uint};
 use warren_test_support::amqp10::*;
 
 use super::{Peers, RECEIVER, SENDER};
@@ -28,6 +29,34 @@ fn only_a_confirm_accepts_and_its_ranges_leave_out_other_deliveries() {
         outcomes,
         [(0, Uint(1), ACCEPTED), (3, Null, ACCEPTED), (4, Null, RELEASED), (5, Null, REJECTED)]
     );
+}
+
+#[test]
+fn an_expiry_time_is_applied_and_a_later_delivery_time_is_refused() {
+    let expires = |ms: u64| composite(PROPERTIES, []).with(8, Raw(0x83, ms.to_be_bytes().into()));
+    let ttl = |ms| composite(HEADER, [Null, Null, Uint(ms)]);
+    let annotated = |name, ms| section(ANNOTATIONS, Map(vec![symbol(name), Long(ms)]));
+    // The expiration of the publish, or else the outcome.
+    let cases = [
+        (vec![expires(0)], Ok(None)),
+        (vec![expires(5000)], Ok(Some("3000"))),
+        (vec![ttl(9000), expires(5000)], Ok(Some("3000"))),
+        (vec![ttl(10), expires(5000)], Ok(Some("10"))),
+        (vec![expires(2000)], Err(ACCEPTED)),
+        (vec![annotated("x-opt-delivery-time", 2000)], Ok(None)),
+        (vec![annotated("x-opt-delivery-time", 2001)], Err(REJECTED)),
+        (vec![annotated("x-opt-delivery-delay", 1)], Err(REJECTED)),
+    ];
+    for (sections, expected) in cases {
+        let mut peers = Peers::attached();
+        peers.wires.now_ms = 2000;
+        peers.write(&transfer(SENDER, 0).frame(&encode_all(&sections)));
+        let inputs = peers.inputs();
+        let expiration =
+            inputs.iter().find_map(Input::publish).map(|it| Properties::parse(it.header).unwrap().expiration);
+        let result = expiration.ok_or_else(|| peers.frames()[0].at(4).code());
+        assert_eq!(result, expected.map(|it| it.map(str::as_bytes)), "{sections:?}");
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::message::{Sections, from_delivery, to_header};
 /// Returns the content header and the body.
 fn store(message: &[u8]) -> (Vec<u8>, &[u8]) {
     let sections = Sections::parse(message, 100_000).unwrap();
-    (to_header(&sections, 100_000).unwrap(), &message[sections.body()])
+    (to_header(&sections, 0, 100_000).unwrap(), &message[sections.body()])
 }
 
 fn deliver(header: &[u8], body: &[u8]) -> Vec<u8> {
