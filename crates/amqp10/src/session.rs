@@ -4,7 +4,7 @@
 //! has closed their channels, so that the client then finds its messages requeued. If it uses a number again without waiting,
 //! it gets the answer at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_protocol::translation::{BrokerOutput, Request};
 
@@ -220,7 +220,11 @@ impl Session {
             );
         }
         let is_settled = fields.flag(3, "settled")?;
-        let outcome = match &fields.optional(4, "state", Value::composite)? {
+        let state = fields.optional(4, "state", Value::composite)?;
+        let has_annotations =
+            matches!(&state, Some((Kind::Modified, modified)) if modified.0[2].entries().next().is_some());
+        let mut annotated = BTreeSet::new();
+        let outcome = match &state {
             Some((Kind::Accepted, _)) => Outcome::Ack,
             Some((Kind::Rejected, _)) => Outcome::Reject,
             Some((Kind::Modified, modified)) if modified.flag(1, "undeliverable-here")? => Outcome::Reject,
@@ -235,6 +239,7 @@ impl Session {
             }
         };
         while let Some((channel, tag)) = self.transport.take_unsettled((first, last)) {
+            annotated.extend(has_annotations.then_some(channel));
             match outcome {
                 Outcome::Ack => context.wires.broker.ack(channel, tag, false),
                 Outcome::Reject => context.wires.broker.reject(channel, tag, false),
@@ -244,6 +249,14 @@ impl Session {
         }
         if !is_settled {
             self.transport.put_disposition(false, (first, last), Item::Copy(fields.0[4]), context);
+        }
+        // A disposition has no answer, so only the end of its link can tell the client that the message was not changed.
+        for channel in annotated {
+            if let Some(link) = self.links.values_mut().find(|link| link.uses(channel) && link.is_attached())
+            {
+                let text = "the outcome modified was applied without its message-annotations, which are not supported: publish a changed copy instead, or delay retries with the queue argument x-delayed-retry-type";
+                link.check(Err(Condition::NotImplemented.with(text)), &mut self.transport, context);
+            }
         }
         Ok(())
     }

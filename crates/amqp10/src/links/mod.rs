@@ -351,7 +351,13 @@ impl Link {
         }
     }
 
-    fn check(&mut self, result: Result<(), Error>, transport: &mut Transport, context: &mut Context<'_>) {
+    /// Detaches the link if the result is an error.
+    pub(crate) fn check(
+        &mut self,
+        result: Result<(), Error>,
+        transport: &mut Transport,
+        context: &mut Context<'_>,
+    ) {
         if let Err(error) = result {
             context.report(&error);
             match (&self.state, self.channel) {

@@ -99,6 +99,20 @@ fn each_outcome_has_its_settlement_once() {
 }
 
 #[test]
+fn annotations_in_an_outcome_end_the_link_after_the_settlement() {
+    let mut peers = Peers::attached();
+    for (id, entries, codes) in
+        [(0, vec![], vec![TRANSFER]), (1, vec![symbol("x-opt-a"), Long(1)], vec![TRANSFER, DETACH])]
+    {
+        let tag = u64::from(id) + 1;
+        peers.deliver(tag, b"m");
+        peers.send(&settle(id, composite(MODIFIED, [Bool(true), Null, Map(entries)])));
+        assert_eq!(peers.inputs()[0], Input::Reject { channel: 2, tag, requeue: true });
+        assert_eq!(peers.codes(), codes);
+    }
+}
+
+#[test]
 fn credit_counts_from_what_the_client_has_seen_and_a_drain_uses_it_up() {
     let mut peers = Peers::attached();
     peers.send(&flow(RECEIVER, 0, 2, false));
