@@ -508,7 +508,7 @@ fn a_restore_waits_for_alarms_and_counts_what_a_limit_refuses() {
     eventually("the alarm", || (api.get("/health/checks/alarms").0 == 503).then_some(()));
     let mut child = piped(new.management(), &["restore", &file.path]).spawn().expect("the program starts");
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(child.stderr.take().expect("a pipe")));
-    assert!(lines.next().is_some_and(|line| line.is_ok_and(|line| line.contains("alarm"))));
+    assert!(lines.any(|line| line.is_ok_and(|line| line.contains("alarm"))));
     assert_eq!(api.get("/queues/%2F/q/messages").1["messages"], json!([]));
     new.rewrite_config(SMALL_NODE);
     new.signal("HUP");
@@ -585,4 +585,18 @@ fn a_restore_names_the_way_out_if_late_messages_or_a_removed_policy_are_in_its_w
     assert_eq!(api.put("/policies/%2F/p", &policy).0, 201);
     file.run("restore", new.management(), &["--queues", "^shop$"]).expect_success();
     assert_eq!(BackupFile::of(new.management()).words("/ Transactions shop"), ["half"]);
+}
+
+// behaviour 500
+#[test]
+fn only_a_complete_restore_takes_over_the_name_of_the_cluster_and_says_so() {
+    let Some((old, new)) = Broker::own().zip(Broker::own()) else { return };
+    let name = |broker| HttpApi::of(broker).get("/cluster-name").1;
+    let (file, own_name) = (BackupFile::of(old.management()), name(&new));
+    for options in [&["--keep-cluster-name"][..], &["--vhost", "/"], &["--queues", "."], &["--dry-run"]] {
+        file.run("restore", new.management(), options).expect_success();
+        assert_eq!(name(&new), own_name, "{options:?}");
+    }
+    assert!(file.run("restore", new.management(), &[]).expect_success().err.contains("renames this cluster"));
+    assert_eq!(name(&new), name(&old));
 }

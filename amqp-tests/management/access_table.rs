@@ -40,6 +40,7 @@ fn admitted(name: &str) -> Vec<&'static str> {
         "members" => "writer replier reader policymaker administrator guest",
         "writers" => "writer reader guest",
         "readers" => "reader guest",
+        "amq_readers" => "replier reader guest",
         "policymakers" => "policymaker administrator guest",
         "monitors" => "monitoring administrator guest",
         "administrators" => "administrator guest",

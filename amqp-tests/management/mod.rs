@@ -7,6 +7,7 @@ mod failures;
 mod fuzz;
 mod http;
 mod logins;
+mod mqtt;
 mod overview;
 mod pagination;
 mod pausing;

@@ -32,6 +32,11 @@ impl<'a> Connect<'a> {
 
     /// Returns the reason code if the broker refuses the client.
     pub(crate) fn dial(self, address: &str) -> Result<Mqtt, u8> {
+        self.send(address).connack()
+    }
+
+    /// Sends the `CONNECT`, and does not wait for its answer.
+    pub(crate) fn send(self, address: &str) -> Mqtt {
         let socket = TcpStream::connect(address).expect("the broker listens");
         socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket option");
         socket.set_nodelay(true).expect("a socket option");
@@ -57,9 +62,7 @@ impl<'a> Connect<'a> {
                 &text(self.user.rsplit(':').next().unwrap_or_default()),
             ],
         );
-        let answer = client.answer(0x20).expect("a CONNACK");
-        client.has_session = answer[0] == 1;
-        if answer[1] == 0 { Ok(client) } else { Err(answer[1]) }
+        client
     }
 
     pub(crate) fn open(self, address: &str) -> Mqtt {
@@ -115,6 +118,13 @@ fn read_sized(input: &mut impl Read) -> Vec<u8> {
 }
 
 impl Mqtt {
+    /// Returns the reason code if the broker refuses the client.
+    pub(crate) fn connack(mut self) -> Result<Self, u8> {
+        let answer = self.answer(0x20).expect("a CONNACK");
+        self.has_session = answer[0] == 1;
+        if answer[1] == 0 { Ok(self) } else { Err(answer[1]) }
+    }
+
     /// A failure is noticed by the next read.
     pub(crate) fn send(&mut self, first: u8, parts: &[&[u8]]) {
         let _ = self.socket.get_mut().write_all(&packet(first, parts));
@@ -155,6 +165,18 @@ impl Mqtt {
             &[&text(topic), &[0, 1], &length(properties.len()), properties, body],
         );
         Some(self.answer(0x40)?.get(2).copied().unwrap_or(0))
+    }
+
+    /// Publishes with QoS 2 and the packet ID 1. Returns the reason code of the `PUBREC`, or `None` if the connection ends.
+    pub(crate) fn publish_once(&mut self, topic: &str, body: &[u8]) -> Option<u8> {
+        self.send(0x34, &[&text(topic), &[0, 1, 0], body]);
+        Some(self.answer(0x50)?.get(2).copied().unwrap_or(0))
+    }
+
+    /// Sends the `PUBREL` for [`Self::publish_once`]. Returns whether its `PUBCOMP` arrives.
+    pub(crate) fn release(&mut self) -> bool {
+        self.send(0x62, &[&[0, 1]]);
+        self.answer(0x70).is_some()
     }
 
     /// Returns the next message without acknowledging it.

@@ -6,7 +6,7 @@
 //! - `output`: tables, JSON and tab-separated lines; `terminal`: writes all output, and escapes it
 //! - `private_file`: the files that commands write
 //! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
-//!   `status`, `log_level`: the subcommands
+//!   `retained`, `status`, `log_level`: the subcommands
 //! - `diagnosis`: `warren doctor`, `failures`, `why` and `route`; `watch`: `warren tail` and `top`
 //! - `backup`: `warren backup` and `warren restore`
 //! - `cluster`, `cluster_table`: `warren cluster`
@@ -34,6 +34,7 @@ mod output;
 mod positions;
 mod private_file;
 pub(crate) mod rabbitmq;
+mod retained;
 mod status;
 pub(crate) mod terminal;
 mod undeliverable;
@@ -186,6 +187,12 @@ pub(crate) enum ClientCommand {
         warren undeliverable retry --source orders\n  warren undeliverable move parked --reason delivery_limit"
     )]
     Undeliverable(VhostCommand<undeliverable::UndeliverableCommand>),
+    /// Lists, shows and deletes the retained messages of MQTT
+    #[command(
+        after_help = "Examples:\n  warren retained list 'sensors/#'\n  warren retained get sensors/7/status\n  \
+        warren retained delete 'sensors/7/#'"
+    )]
+    Retained(VhostCommand<retained::RetainedCommand>),
     /// Shows or changes the log filter of a running node until it restarts
     #[command(after_help = "Examples:\n  warren log-level\n  warren log-level debug\n  \
         warren log-level info,warren::node::clients=debug\n  warren log-level --exchange warn")]
@@ -273,6 +280,7 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Delayed(args) => waiting::delayed(&args),
         ClientCommand::Transactions(args) => waiting::transactions(&args),
         ClientCommand::Undeliverable(args) => undeliverable::run(&args),
+        ClientCommand::Retained(args) => retained::run(&args),
         ClientCommand::LogLevel(args) => log_level::run(&args),
         ClientCommand::Export(args) => definitions::export(&args),
         ClientCommand::Import(args) => definitions::import(&args),

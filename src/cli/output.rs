@@ -11,8 +11,9 @@ const COLUMN_GAP: usize = 2;
 /// Columns are not shortened below this width.
 const COLUMN_WIDTH_MIN: usize = 20;
 /// Columns that identify an object. They are never shortened or hidden.
-const NAME_COLUMNS: [&str; 10] = [
+const NAME_COLUMNS: [&str; 11] = [
     "name",
+    "topic",
     "queue.name",
     "source",
     "destination",

@@ -24,6 +24,8 @@ pub struct TargetQueue {
     /// Whether the queue drops messages whose IDs repeat. Earlier settlements of a client must reach it
     /// first.
     pub drops_duplicates: bool,
+    /// Whether the queue has MQTT subscriptions with QoS 0. No confirm waits for it, and no publisher learns of its refusals.
+    pub is_best_effort: bool,
 }
 
 /// Assigned when a node joins a cluster, starting with 1. Never reused.

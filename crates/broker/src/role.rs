@@ -19,7 +19,7 @@ pub enum QueueRole {
     /// The undeliverable dead letters of a vhost's queues with `dead-letter-strategy: at-least-once`. The queue drops and
     /// refuses nothing: its messages count against the limits of their sources. They are retried automatically.
     AtLeastOnce,
-    /// The retained messages of MQTT in a vhost.
+    /// The retained messages of MQTT in a vhost, and the markers of its publishes with QoS 2.
     Retained,
 }
 

@@ -15,7 +15,7 @@ pub const NEWEST: ClusterVersion = 1;
 
 /// Until the first release, formats change without a new version. This number rises instead, so that a build refuses
 /// the data and the links of builds with other formats and does not misread them. It never changes after that release.
-pub const REVISION: u16 = 20;
+pub const REVISION: u16 = 21;
 
 /// The release that introduced each version.
 const RELEASES: [&str; NEWEST as usize] = ["0.1.0"];

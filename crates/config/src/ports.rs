@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use warren_protocol::translation::TopicMapping;
+
 use super::section::{BIND_ADDRESS, SHORT_STRING, Section, TextForm};
 use super::{Config, ConfigError};
 
@@ -127,13 +129,16 @@ pub struct Mqtt {
     /// Maximum number of unacknowledged messages of a client.
     pub prefetch: u16,
     pub session_expiry_s_max: u32,
-    /// The `x-queue-type` of sessions that outlast their connections.
-    pub durable_queue_type: &'static str,
+    pub topic_mapping: TopicMapping,
 }
 
-const QUEUE_TYPE: TextForm<&str> = TextForm {
-    allowed: "\"classic\" or \"quorum\"",
-    parse: |text| ["classic", "quorum"].into_iter().find(|name| *name == text),
+const TOPIC_MAPPING: TextForm<TopicMapping> = TextForm {
+    allowed: "\"exact\" or \"rabbitmq\"",
+    parse: |text| match text {
+        "exact" => Some(TopicMapping::Exact),
+        "rabbitmq" => Some(TopicMapping::RabbitMq),
+        _ => None,
+    },
 };
 
 impl Mqtt {
@@ -143,7 +148,7 @@ impl Mqtt {
             exchange: section.parse("exchange", &SHORT_STRING)?,
             prefetch: section.number("prefetch", 1..=65_535)?,
             session_expiry_s_max: section.number("session_expiry_s_max", 0..=315_360_000)?,
-            durable_queue_type: section.parse("durable_queue_type", &QUEUE_TYPE)?,
+            topic_mapping: section.parse("topic_mapping", &TOPIC_MAPPING)?,
         })
     }
 }

@@ -42,11 +42,8 @@ pub(crate) mod id {
     pub(crate) const RECEIVE_MAX: u8 = 0x21;
     pub(crate) const TOPIC_ALIAS_MAX: u8 = 0x22;
     pub(crate) const TOPIC_ALIAS: u8 = 0x23;
-    pub(crate) const QOS_MAX: u8 = 0x24;
     pub(crate) const USER_PROPERTY: u8 = 0x26;
     pub(crate) const PACKET_BYTES_MAX: u8 = 0x27;
-    pub(crate) const HAS_SUBSCRIPTION_IDS: u8 = 0x29;
-    pub(crate) const HAS_SHARED_SUBSCRIPTIONS: u8 = 0x2a;
 }
 
 /// The largest value of a variable byte integer.
@@ -56,7 +53,7 @@ pub(crate) const LENGTH_MAX: usize = (1 << 28) - 1;
 pub(crate) fn split(bytes: &[u8], bytes_max: usize) -> Result<Option<(usize, Fields<'_>)>, Error> {
     let mut fields = Fields::new(bytes.get(1..).unwrap_or_default());
     let length = match fields.length() {
-        Err(_) if bytes.len() < 5 => return Ok(None),
+        Err(_) if bytes.len() < 5 && bytes.iter().skip(1).all(|byte| *byte >= 0x80) => return Ok(None),
         length => length?,
     };
     let total = bytes.len() - fields.rest().len() + length;
@@ -104,8 +101,10 @@ impl<'a> Fields<'a> {
         for shift in [0, 7, 14, 21] {
             let byte = self.u8()?;
             length |= usize::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(length);
+            match byte {
+                0 if shift > 0 => return Err(malformed("a length has more bytes than it needs")),
+                0..0x80 => return Ok(length),
+                _ => {}
             }
         }
         Err(malformed("a length has more than four bytes"))
@@ -117,13 +116,25 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn text(&mut self) -> Result<&'a str, Error> {
-        as_text(self.binary()?).ok_or_else(|| malformed("a string is not UTF-8, or contains NUL"))
+        as_text(self.binary()?)
+            .ok_or_else(|| malformed("a string is not UTF-8, or contains a control character"))
     }
 
     /// Reads and checks the properties. Only version 5 has any.
-    pub(crate) fn properties(&mut self, is_v5: bool) -> Result<Properties<'a>, Error> {
+    pub(crate) fn properties(&mut self, is_v5: bool, allowed: &[u8]) -> Result<Properties<'a>, Error> {
         let length = if is_v5 { self.length()? } else { 0 };
-        Properties::check(self.take(length)?)
+        Properties::check(self.take(length)?, allowed)
+    }
+
+    /// Reads the optional end of an acknowledgement or a `DISCONNECT`: a reason code, and properties.
+    pub(crate) fn reason(&mut self, is_v5: bool, allowed: &[u8]) -> Result<(u8, Properties<'a>), Error> {
+        let code = if is_v5 { self.u8().unwrap_or(0) } else { 0 };
+        let properties = self.properties(is_v5 && !self.rest().is_empty(), allowed)?;
+        self.end().map(|()| (code, properties))
+    }
+
+    pub(crate) fn end(&self) -> Result<(), Error> {
+        if self.rest().is_empty() { Ok(()) } else { Err(malformed("it continues after its last field")) }
     }
 
     fn property(&mut self) -> Result<Property<'a>, Error> {
@@ -146,7 +157,8 @@ impl<'a> Fields<'a> {
                 self.text()?.as_bytes()
             }
             id::SUBSCRIPTION_ID => {
-                return Err(Reason::SubscriptionIds.with("subscription identifiers are not supported"));
+                self.length()?;
+                &start[1..start.len() - self.rest().len()]
             }
             _ => return Err(malformed(&format!("a client cannot send the property {id}"))),
         };
@@ -156,7 +168,17 @@ impl<'a> Fields<'a> {
 
 /// Returns bytes as a string of MQTT, if they can be one.
 pub(crate) fn as_text(bytes: &[u8]) -> Option<&str> {
-    str::from_utf8(bytes).ok().filter(|text| !text.contains('\0') && text.len() <= u16::MAX.into())
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| text.len() <= u16::MAX.into() && text.chars().all(is_allowed_in_text))
+}
+
+/// A receiver may treat control characters and noncharacters as malformed (section 1.5.4). If the broker passed them on, one
+/// retained message would disconnect such a subscriber each time that it subscribes.
+pub(crate) fn is_allowed_in_text(character: char) -> bool {
+    !character.is_control()
+        && !matches!(character, '\u{fdd0}'..='\u{fdef}')
+        && u32::from(character) & 0xfffe != 0xfffe
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -173,14 +195,31 @@ pub(crate) struct Property<'a> {
 pub(crate) struct Properties<'a>(&'a [u8]);
 
 impl<'a> Properties<'a> {
-    pub(crate) fn check(bytes: &'a [u8]) -> Result<Self, Error> {
+    /// Besides user properties, `bytes` may have those in `allowed`.
+    pub(crate) fn check(bytes: &'a [u8], allowed: &[u8]) -> Result<Self, Error> {
         let (mut fields, mut seen) = (Fields::new(bytes), 0_u64);
         while !fields.rest().is_empty() {
-            let id = fields.property()?.id;
-            if id != id::USER_PROPERTY && seen & 1 << id != 0 {
-                return Err(Reason::Protocol.with(format!("an MQTT packet has the property {id} twice")));
-            }
-            seen |= 1 << id;
+            let Property { id, value, .. } = fields.property()?;
+            let mistake = match id {
+                id::USER_PROPERTY => continue,
+                id::SUBSCRIPTION_ID if value == [0] || !allowed.contains(&id) => {
+                    "must be in a SUBSCRIBE, and not be 0"
+                }
+                _ if !allowed.contains(&id) => {
+                    return Err(malformed(&format!("the property {id} does not belong in it")));
+                }
+                _ if seen & 1 << id != 0 => "appears twice",
+                id::PAYLOAD_FORMAT | id::REQUEST_PROBLEMS | id::REQUEST_RESPONSE
+                    if !matches!(value, [0 | 1]) =>
+                {
+                    "must be 0 or 1"
+                }
+                _ => {
+                    seen |= 1 << id;
+                    continue;
+                }
+            };
+            return Err(Reason::Protocol.with(format!("the property {id} of an MQTT packet {mistake}")));
         }
         Ok(Self(bytes))
     }
@@ -196,6 +235,10 @@ impl<'a> Properties<'a> {
 
     pub(crate) fn get(self, id: u8) -> Option<&'a [u8]> {
         self.iter().find(|property| property.id == id).map(|property| property.value)
+    }
+
+    pub(crate) fn subscription_id(self) -> Option<u32> {
+        Fields::new(self.get(id::SUBSCRIPTION_ID)?).length().ok()?.try_into().ok()
     }
 
     pub(crate) fn number(self, id: u8) -> Option<u32> {

@@ -2,12 +2,12 @@
 
 use amq_protocol::types::AMQPValue;
 use warren_protocol::table;
-use warren_protocol::translation::{ClientSettings, Login, MqttSession, Will, Wires};
+use warren_protocol::translation::{ClientSettings, Login, MqttConnect, MqttOriginal, Will, Wires};
 
 use crate::Settings;
 use crate::codec::{self, Fields, LENGTH_MAX, id, kind, put_property};
 use crate::error::{Error, Reason, malformed};
-use crate::message::{self, Original};
+use crate::message;
 
 pub(crate) const TOPIC_ALIASES_MAX: u16 = 16;
 /// The name of a session's queue must fit a short string.
@@ -15,6 +15,28 @@ const CLIENT_ID_BYTES_MAX: usize = 255 - "mqtt-subscription-qos0".len();
 
 /// The room for the names in the request for the session.
 const REQUEST_NAMES_BYTES: usize = 2048;
+
+const CONNECT_PROPERTIES: [u8; 8] = [
+    id::SESSION_EXPIRY,
+    id::RECEIVE_MAX,
+    id::PACKET_BYTES_MAX,
+    id::TOPIC_ALIAS_MAX,
+    id::REQUEST_RESPONSE,
+    id::REQUEST_PROBLEMS,
+    id::AUTHENTICATION_METHOD,
+    id::AUTHENTICATION_DATA,
+];
+const WILL_PROPERTIES: [u8; 6] = [
+    id::WILL_DELAY,
+    id::PAYLOAD_FORMAT,
+    id::MESSAGE_EXPIRY,
+    id::CONTENT_TYPE,
+    id::RESPONSE_TOPIC,
+    id::CORRELATION_DATA,
+];
+
+/// Mosquitto adds this to the protocol level of a bridge (its setting `try_private`).
+const BRIDGE: u8 = 0x80;
 
 const RESERVED: u8 = 0x01;
 const CLEAN_START: u8 = 0x02;
@@ -28,6 +50,10 @@ const HAS_USER: u8 = 0x80;
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) is_v5: bool,
+    /// Version 3.1 has no flag Session Present.
+    is_v3_1: bool,
+    /// Its subscriptions have No Local and Retain As Published. Otherwise each message would circle between the brokers.
+    pub(crate) is_bridge: bool,
     pub(crate) id: String,
     pub(crate) has_assigned_id: bool,
     pub(crate) session_expiry_s: u32,
@@ -40,6 +66,8 @@ impl Default for Client {
     fn default() -> Self {
         Self {
             is_v5: false,
+            is_v3_1: false,
+            is_bridge: false,
             id: String::new(),
             has_assigned_id: false,
             session_expiry_s: 0,
@@ -58,10 +86,12 @@ impl Client {
         login: &mut Login,
         settings: &Settings,
         wires: &mut Wires,
-    ) -> Result<MqttSession, Error> {
-        let version = match (fields.text()?, fields.u8()?) {
-            ("MQIsdp", 3) => "3-1",
-            ("MQTT", 4) => "3-1-1",
+    ) -> Result<MqttConnect, Error> {
+        let (name, level) = (fields.text()?, fields.u8()?);
+        self.is_bridge = level & BRIDGE != 0;
+        let version = match (name, level) {
+            ("MQIsdp", _) if level & !BRIDGE == 3 => "3-1",
+            ("MQTT", _) if level & !BRIDGE == 4 => "3-1-1",
             ("MQTT", 5) => "5-0",
             (_, level) => {
                 return Err(
@@ -69,7 +99,7 @@ impl Client {
                 );
             }
         };
-        self.is_v5 = version == "5-0";
+        (self.is_v5, self.is_v3_1) = (version == "5-0", version == "3-1");
         let (flags, keep_alive_s) = (fields.u8()?, fields.u16()?);
         let has = |flag| flags & flag != 0;
         if has(RESERVED) || flags & WILL_QOS == WILL_QOS || !has(HAS_WILL) && has(WILL_QOS | WILL_RETAIN) {
@@ -94,6 +124,8 @@ impl Client {
             properties,
             heartbeat_s: keep_alive_s,
             silence_ms_max: u64::from(keep_alive_s) * 1500,
+            // Version 3 cannot refuse a single message.
+            takes_refusals: self.is_v5,
             version: version.to_owned(),
             ..ClientSettings::default()
         };
@@ -107,18 +139,14 @@ impl Client {
             client,
             wires,
         );
-        Ok(MqttSession {
-            client_id: self.id.clone(),
-            exchange: settings.exchange.clone(),
-            queues: [0, 1].map(|qos| self.queue(qos)),
+        let (vhost, client_id) = (vhost.to_owned(), self.id.clone());
+        Ok(MqttConnect {
+            vhost,
+            client_id,
             is_clean: has(CLEAN_START),
             expiry_s: self.session_expiry_s,
             will,
         })
-    }
-
-    pub(crate) fn queue(&self, qos: u8) -> String {
-        format!("mqtt-subscription-{}qos{qos}", self.id)
     }
 
     fn read_properties(
@@ -127,7 +155,7 @@ impl Client {
         is_clean: bool,
         settings: &Settings,
     ) -> Result<(), Error> {
-        let properties = fields.properties(self.is_v5)?;
+        let properties = fields.properties(self.is_v5, &CONNECT_PROPERTIES)?;
         let (window, bytes_max) =
             (properties.number(id::RECEIVE_MAX), properties.number(id::PACKET_BYTES_MAX));
         if window == Some(0) || bytes_max == Some(0) {
@@ -149,15 +177,14 @@ impl Client {
         Ok(())
     }
 
-    /// The broker removes line breaks from the names of queues, so an ID with one would share the session of another.
     fn read_id(&mut self, id: &str, is_clean: bool, settings: &Settings) -> Result<(), Error> {
         if id.is_empty() && !is_clean && !self.is_v5 {
             return Err(Reason::ClientId.with("an MQTT session that is not clean needs a client ID"));
         }
-        if id.len() > CLIENT_ID_BYTES_MAX || id.contains(char::is_control) {
-            let text =
-                format!("an MQTT client ID may have {CLIENT_ID_BYTES_MAX} bytes, and no control characters");
-            return Err(Reason::ClientId.with(text));
+        if id.len() > CLIENT_ID_BYTES_MAX {
+            return Err(
+                Reason::ClientId.with(format!("an MQTT client ID may have {CLIENT_ID_BYTES_MAX} bytes"))
+            );
         }
         self.has_assigned_id = id.is_empty();
         self.id = if id.is_empty() { &settings.spare_client_id } else { id }.to_owned();
@@ -165,42 +192,21 @@ impl Client {
     }
 
     fn read_will(&self, fields: &mut Fields<'_>, flags: u8, settings: &Settings) -> Result<Will, Error> {
-        let (properties, topic, body) = (fields.properties(self.is_v5)?, fields.text()?, fields.binary()?);
-        let qos = self.check_qos((flags & WILL_QOS) >> 3)?;
-        let original = Original { is_retained: flags & WILL_RETAIN != 0, properties, ..Original::default() };
-        Ok(Will {
-            key: message::routing_key(topic)?,
-            // The request for the session must fit one frame too.
-            header: message::content_header(
-                &original,
-                qos,
-                body.len(),
-                (settings.limits.frame_max as usize).saturating_sub(body.len() + REQUEST_NAMES_BYTES),
-            )?,
-            body: body.to_vec(),
-            delay_s: properties.number(id::WILL_DELAY).unwrap_or(0),
-        })
-    }
-
-    /// A client of version 3 cannot learn that the highest QoS is 1, so it may use 2.
-    pub(crate) fn check_qos(&self, qos: u8) -> Result<u8, Error> {
-        match qos {
-            2 if self.is_v5 => Err(Reason::Qos.with("QoS 2 is not supported: use QoS 1")),
-            0..=2 => Ok(qos),
-            _ => Err(malformed("there is no QoS 3")),
-        }
+        let properties = fields.properties(self.is_v5, &WILL_PROPERTIES)?;
+        let (key, body) = (message::routing_key(fields.text()?, settings.topic_mapping)?, fields.binary()?);
+        message::check_publish(&key, properties, body)?;
+        let original =
+            MqttOriginal { is_retained: flags & WILL_RETAIN != 0, client_id: &self.id, ..Default::default() };
+        // The request for the session must fit one frame too.
+        let frame_max = (settings.limits.frame_max as usize).saturating_sub(body.len() + REQUEST_NAMES_BYTES);
+        let content = ((flags & WILL_QOS) >> 3, body.len());
+        let header =
+            message::content_header(original, properties, content, settings.topic_mapping, frame_max)?;
+        Ok(Will { key, header, body: body.to_vec(), delay_s: properties.number(id::WILL_DELAY).unwrap_or(0) })
     }
 
     pub(crate) fn connack(&self, has_session: bool, packet_bytes_max: usize) -> Vec<u8> {
-        let mut properties = vec![
-            id::QOS_MAX,
-            1,
-            id::HAS_SUBSCRIPTION_IDS,
-            0,
-            id::HAS_SHARED_SUBSCRIPTIONS,
-            0,
-            id::TOPIC_ALIAS_MAX,
-        ];
+        let mut properties = vec![id::TOPIC_ALIAS_MAX];
         properties.extend(TOPIC_ALIASES_MAX.to_be_bytes());
         let bytes_max = u32::try_from(packet_bytes_max).unwrap_or(u32::MAX);
         for (id, number) in [(id::SESSION_EXPIRY, self.session_expiry_s), (id::PACKET_BYTES_MAX, bytes_max)] {
@@ -210,15 +216,22 @@ impl Client {
         if self.has_assigned_id {
             put_property(&mut properties, id::ASSIGNED_CLIENT_ID, &[self.id.as_bytes()]);
         }
-        codec::packet(kind::CONNACK, &[has_session.into(), 0], self.is_v5.then_some(&properties), &[])
+        codec::packet(
+            kind::CONNACK,
+            &[(has_session && !self.is_v3_1).into(), 0],
+            self.is_v5.then_some(&properties),
+            &[],
+        )
     }
 
     pub(crate) fn refusal(&self, error: &Error) -> Vec<u8> {
         let start = [0, error.connack_code(self.is_v5)];
         match error.reason() {
+            // Like Mosquitto, the broker does not answer a packet that breaks the rules. The log has the reason.
+            Reason::Malformed | Reason::Protocol | Reason::TopicName => Vec::new(),
             _ if self.is_v5 => codec::error_packet(kind::CONNACK, &start, error, self.packet_bytes_max),
-            // Version 3 has no codes for these, and the client must not take them for a passing failure.
-            Reason::Malformed | Reason::Protocol | Reason::TooLarge | Reason::TopicName => Vec::new(),
+            // Version 3 has no code for this, and the client must not take it for a passing failure.
+            Reason::TooLarge => Vec::new(),
             _ => codec::packet(kind::CONNACK, &start, None, &[]),
         }
     }

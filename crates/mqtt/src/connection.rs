@@ -2,7 +2,7 @@
 
 use amq_protocol::protocol::{AMQPClass, channel, confirm, connection};
 use warren_protocol::connection::CloseReason;
-use warren_protocol::translation::{BrokerOutput, Login, MqttSession, Request, Response, Translator, Wires};
+use warren_protocol::translation::{BrokerOutput, Login, MqttConnect, Request, Response, Translator, Wires};
 
 use crate::codec::{self, kind};
 use crate::connect::Client;
@@ -31,7 +31,7 @@ struct Handshake {
     login: Option<Login>,
     has_connect: bool,
     /// From `CONNECT` until the login has succeeded.
-    request: Option<MqttSession>,
+    request: Option<MqttConnect>,
 }
 
 impl Connection {
@@ -63,12 +63,12 @@ impl Connection {
                 wires.send(0, connection::Close::default());
                 self.end(Some(&Error::of_broker(&error)), wires);
             }
-            (BrokerOutput::Response(Response::Session(queues)), _) => {
+            (BrokerOutput::Response(Response::Session(opened)), _) => {
                 if let Phase::Handshake(handshake) = std::mem::replace(&mut self.0, Phase::Closed) {
                     self.0 = Phase::Open(Box::new(Session::open(
                         handshake.settings,
                         handshake.client,
-                        queues,
+                        *opened,
                         wires,
                     )));
                 }
@@ -94,14 +94,20 @@ impl Handshake {
     }
 
     fn on_method(&mut self, method: &connection::AMQPMethod, wires: &mut Wires) {
-        if let connection::AMQPMethod::Start(start) = method {
-            self.login = Some(Login::new(start));
-        } else if self.login.as_mut().is_some_and(|login| login.handle(method, wires))
-            && let Some(request) = self.request.take()
-        {
+        match method {
+            connection::AMQPMethod::Start(start) => return self.login = Some(Login::new(start)),
+            connection::AMQPMethod::Tune(_) => {
+                self.request
+                    .take()
+                    .into_iter()
+                    .for_each(|it| wires.broker.request(0, &Request::Connect(Box::new(it))));
+            }
+            _ => {}
+        }
+        if self.login.as_mut().is_some_and(|login| login.handle(method, wires)) {
             wires.send(CHANNEL, channel::Open::default());
             wires.send(CHANNEL, confirm::Select { nowait: true });
-            wires.broker.request(CHANNEL, &Request::OpenSession(Box::new(request)));
+            wires.broker.request(CHANNEL, &Request::OpenSession);
         }
     }
 }

@@ -1,10 +1,12 @@
-//! Reason codes (section 2.4). Every error ends the connection.
+//! Reason codes (section 2.4).
 
 use warren_protocol::connection::CloseReason;
 use warren_protocol::error::{AmqpError, Cause};
 use warren_protocol::reply_code::ReplyCode;
 use warren_protocol::translation::{Request, Wires};
 use warren_protocol::wire::truncate;
+
+use crate::codec::is_allowed_in_text;
 
 /// Texts may quote the client.
 const TEXT_BYTES_MAX: usize = 512;
@@ -32,9 +34,7 @@ pub(crate) enum Reason {
     TooLarge = 0x95,
     Quota = 0x97,
     Administrator = 0x98,
-    Qos = 0x9b,
-    SharedSubscriptions = 0x9e,
-    SubscriptionIds = 0xa1,
+    PayloadFormat = 0x99,
 }
 
 impl Reason {
@@ -52,9 +52,18 @@ impl Reason {
         }
     }
 
+    /// Returns the code for a publish or a subscription that the broker has refused.
+    pub(crate) fn of_refusal(error: &AmqpError) -> Self {
+        match Self::of(error) {
+            reason @ (Self::NotAuthorized | Self::Quota) => reason,
+            _ => Self::Refused,
+        }
+    }
+
     #[cold]
     pub(crate) fn with(self, text: impl AsRef<str>) -> Error {
-        Error { reason: self, text: truncate(text.as_ref(), TEXT_BYTES_MAX).replace('\0', " ") }
+        let text = truncate(text.as_ref(), TEXT_BYTES_MAX);
+        Error { reason: self, text: text.replace(|it| !is_allowed_in_text(it), " ") }
     }
 }
 
@@ -106,7 +115,10 @@ impl Error {
 
     /// Lets operators know of an error that the translator has found.
     pub(crate) fn report(&self, wires: &mut Wires) {
-        let is_about_message = matches!(self.reason, Reason::TopicName | Reason::Refused);
+        let is_about_message = matches!(
+            self.reason,
+            Reason::TopicName | Reason::Refused | Reason::PayloadFormat | Reason::NotAuthorized
+        );
         wires.broker.request(0, &Request::Report { text: self.text.clone(), is_about_message });
     }
 }

@@ -11,6 +11,7 @@ use warren_protocol::wire::put_u16;
 
 use crate::CHANNEL;
 use crate::codec::{kind, put_binary, put_length};
+use crate::error::Reason;
 
 /// The client is not read while this many bytes of replies wait.
 const REPLY_BYTES_MAX: usize = 64 * 1024;
@@ -73,6 +74,21 @@ impl Output {
     pub(crate) fn reply(&mut self, packet: &[u8], wires: &mut Wires) {
         if self.is_inside_message() { &mut self.replies } else { &mut wires.client }
             .extend_from_slice(packet);
+    }
+
+    /// Writes a `PUBACK`, `PUBREC` or `PUBCOMP`. Only version 5 may get a reason.
+    pub(crate) fn acknowledge(
+        &mut self,
+        kind: u8,
+        packet_id: u16,
+        reason: Option<Reason>,
+        wires: &mut Wires,
+    ) {
+        let [high, low] = packet_id.to_be_bytes();
+        match reason {
+            Some(reason) => self.reply(&[kind, 3, high, low, reason as u8], wires),
+            None => self.reply(&[kind, 2, high, low], wires),
+        }
     }
 
     /// Begins a message, whose payload follows in pieces. Returns false if it has more than `bytes_max`.

@@ -1,67 +1,41 @@
 //! The packets of a client that has got its `CONNACK`, and the broker's answers to them.
 
-use std::collections::{BTreeMap, VecDeque};
-
-use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
+use amq_protocol::protocol::{AMQPClass, basic, channel, connection};
 use warren_protocol::properties::{Properties, body_size};
 use warren_protocol::translation::{
-    BrokerOutput, Delivery, RETAINED_TAG, Request, Response, SessionBinding, Wires,
+    BrokerOutput, Delivery, MqttOriginal, OpenedSession, RETAINED_TAG, Request, Response, Wires,
 };
 
-use crate::codec::{self, Fields, LENGTH_MAX, id, kind};
-use crate::connect::{Client, TOPIC_ALIASES_MAX};
+use crate::codec::{self, Fields, LENGTH_MAX, id, kind, put_length};
+use crate::connect::Client;
 use crate::error::{Error, Reason, malformed};
-use crate::message::{self, Original};
 use crate::output::{Head, Output};
-use crate::subscriptions::Subscriptions;
-use crate::{CHANNEL, Settings};
+use crate::publishes::Publishes;
+use crate::subscriptions::{self, Match, Subscriptions, Verdict};
+use crate::{CHANNEL, Settings, message};
 
-/// The limit for all packets but `PUBLISH`, and the room that this has besides its payload.
-const CONTROL_BYTES_MAX: usize = 64 * 1024;
-
-/// A publish whose client waits for its `PUBACK`, or for its `PUBREC` if it has QoS 2.
-#[derive(Debug)]
-struct Unconfirmed {
-    number: u64,
-    packet_id: u16,
-    kind: u8,
-    is_unroutable: bool,
-}
+/// The room that a packet has besides the largest payload.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Session {
     settings: Settings,
     client: Client,
+    publishes: Publishes,
     subscriptions: Subscriptions,
     output: Output,
-    /// Routing keys by topic alias.
-    aliases: BTreeMap<u32, String>,
-    publishes: u64,
-    /// The publishes up to this number are answered.
-    confirmed: u64,
-    unconfirmed: VecDeque<Unconfirmed>,
-    has_retained: bool,
     /// Present while the broker closes the connection: the packet that the client gets then, or nothing.
     last_packet: Option<Vec<u8>>,
 }
 
 impl Session {
-    pub(crate) fn open(
-        settings: Settings,
-        client: Client,
-        queues: [Option<Vec<SessionBinding>>; 2],
-        wires: &mut Wires,
-    ) -> Self {
-        wires.client.extend(client.connack(queues.iter().any(Option::is_some), publish_bytes_max(&settings)));
+    pub(crate) fn open(settings: Settings, client: Client, opened: OpenedSession, wires: &mut Wires) -> Self {
+        wires.client.extend(client.connack(opened.fence.is_resumed(), packet_bytes_max(&settings)));
         wires.send(CHANNEL, basic::Qos { prefetch_count: client.window, global: false });
         Self {
-            subscriptions: Subscriptions::resume(queues, &client, wires),
+            publishes: Publishes::new(opened.fence),
+            subscriptions: Subscriptions::resume(opened, &client, wires),
             output: Output::new(client.window),
-            aliases: BTreeMap::new(),
-            publishes: 0,
-            confirmed: 0,
-            unconfirmed: VecDeque::new(),
-            has_retained: false,
             last_packet: None,
             settings,
             client,
@@ -84,95 +58,39 @@ impl Session {
 
     fn on_packet(&mut self, bytes: &[u8], wires: &mut Wires) -> Result<usize, Error> {
         let Some(&first) = bytes.first() else { return Ok(0) };
-        let is_publish = first & 0xf0 == kind::PUBLISH;
-        let bytes_max = if is_publish { publish_bytes_max(&self.settings) } else { CONTROL_BYTES_MAX };
-        let Some((length, mut fields)) = codec::split(bytes, bytes_max)? else { return Ok(0) };
+        let Some((length, mut fields)) = codec::split(bytes, packet_bytes_max(&self.settings))? else {
+            return Ok(0);
+        };
+        let Self { settings, client, publishes, subscriptions, output, .. } = self;
         match first {
-            _ if is_publish => self.publish(first, fields, wires)?,
-            kind::PUBACK => {
-                let id = fields.packet_id()?;
-                self.output.on_puback(
-                    id,
-                    fields.rest().first().is_none_or(|code| *code < Reason::Unspecified as u8),
-                    wires,
-                );
+            _ if first & 0xf0 == kind::PUBLISH => {
+                publishes.publish((first, fields), subscriptions.has_no_local(), client, settings, wires)?;
             }
-            kind::PUBREL => self
-                .output
-                .reply(&codec::packet(kind::PUBCOMP, &fields.packet_id()?.to_be_bytes(), None, &[]), wires),
-            kind::SUBSCRIBE => self.subscriptions.subscribe(fields, &self.client, &self.settings, wires)?,
-            kind::UNSUBSCRIBE => {
-                self.subscriptions.unsubscribe(fields, &self.client, &self.settings, wires)?;
+            kind::PUBACK | kind::PUBREL => {
+                let (packet_id, (code, _)) =
+                    (fields.packet_id()?, fields.reason(client.is_v5, &[id::REASON_STRING])?);
+                if first == kind::PUBACK {
+                    output.on_puback(packet_id, code < Reason::Unspecified as u8, wires);
+                } else {
+                    publishes.release(packet_id, output, wires);
+                }
             }
-            kind::PINGREQ => self.output.reply(&[kind::PINGRESP, 0], wires),
+            kind::SUBSCRIBE => subscriptions.subscribe(fields, client, settings, wires)?,
+            kind::UNSUBSCRIBE => subscriptions.unsubscribe(fields, client, settings, wires)?,
+            kind::PINGREQ => fields.end().map(|()| output.reply(&[kind::PINGRESP, 0], wires))?,
             kind::DISCONNECT => self.disconnect(fields, wires)?,
-            _ => {
-                return Err(
-                    Reason::Protocol.with(format!("unexpected MQTT packet that begins with {first:#04x}"))
-                );
+            kind::CONNECT => {
+                return Err(Reason::Protocol.with("an MQTT connection may have only one CONNECT"));
             }
+            _ => return Err(malformed(&format!("no expected packet begins with {first:#04x}"))),
         }
         Ok(length)
     }
 
-    fn publish(&mut self, flags: u8, mut fields: Fields<'_>, wires: &mut Wires) -> Result<(), Error> {
-        let (qos, topic) = (self.client.check_qos(flags >> 1 & 3)?, fields.text()?);
-        let packet_id = (qos > 0).then(|| fields.packet_id()).transpose()?;
-        let (properties, body) = (fields.properties(self.client.is_v5)?, fields.rest());
-        let key = self.routing_key(topic, properties.number(id::TOPIC_ALIAS))?;
-        let client_id = if self.subscriptions.has_no_local() { self.client.id.as_bytes() } else { &[] };
-        let original =
-            Original { is_retained: flags & 1 != 0, client_id, published_ms: wires.now_ms, properties };
-        let header =
-            message::content_header(&original, qos, body.len(), self.settings.limits.frame_max as usize)?;
-        if original.is_retained && !std::mem::replace(&mut self.has_retained, true) {
-            wires
-                .broker
-                .request(CHANNEL, &Request::PrepareRetained { exchange: self.settings.exchange.clone() });
-        }
-        // Only version 5 can tell a publisher that its message had no subscriber.
-        let is_mandatory = self.client.is_v5 && qos > 0;
-        wires.broker.publish(
-            CHANNEL,
-            self.settings.exchange.as_bytes(),
-            key.as_bytes(),
-            is_mandatory,
-            &header,
-            body,
-        );
-        self.publishes += 1;
-        let (number, kind) = (self.publishes, if qos == 2 { kind::PUBREC } else { kind::PUBACK });
-        self.unconfirmed.extend(packet_id.map(|packet_id| Unconfirmed {
-            number,
-            packet_id,
-            kind,
-            is_unroutable: false,
-        }));
-        Ok(())
-    }
-
-    /// Applies or defines a topic alias (section 3.3.2.3.4).
-    fn routing_key(&mut self, topic: &str, alias: Option<u32>) -> Result<String, Error> {
-        let Some(alias) = alias else { return message::routing_key(topic) };
-        if !(1..=TOPIC_ALIASES_MAX.into()).contains(&alias) {
-            return Err(Reason::TopicAlias
-                .with(format!("a topic alias must be from 1 to {TOPIC_ALIASES_MAX}, not {alias}")));
-        }
-        if !topic.is_empty() {
-            self.aliases.insert(alias, message::routing_key(topic)?);
-        }
-        self.aliases
-            .get(&alias)
-            .cloned()
-            .ok_or_else(|| Reason::Protocol.with(format!("the topic alias {alias} is not defined")))
-    }
-
     fn disconnect(&mut self, mut fields: Fields<'_>, wires: &mut Wires) -> Result<(), Error> {
-        if !self.client.is_v5 && !fields.rest().is_empty() {
-            return Err(malformed("DISCONNECT has no content in this version"));
-        }
-        let code = fields.u8().unwrap_or(0);
-        let expiry_s = fields.properties(!fields.rest().is_empty())?.number(id::SESSION_EXPIRY);
+        let (code, properties) = fields
+            .reason(self.client.is_v5, &[id::SESSION_EXPIRY, id::REASON_STRING, id::SERVER_REFERENCE])?;
+        let expiry_s = properties.number(id::SESSION_EXPIRY);
         if self.client.session_expiry_s == 0 && expiry_s.is_some_and(|seconds| seconds > 0) {
             return Err(
                 Reason::Protocol.with("DISCONNECT cannot extend a session whose expiry interval is 0")
@@ -232,17 +150,23 @@ impl Session {
             }
             BrokerOutput::Deliver(delivery) => self.deliver(&delivery, wires),
             BrokerOutput::Body(piece) => self.output.continue_body(piece, wires),
-            BrokerOutput::Confirm { last, is_ack } => self.confirm(last, is_ack, wires),
-            BrokerOutput::Response(Response::Retained { next }) => self.subscriptions.end_page(next),
-            BrokerOutput::Method(AMQPClass::Queue(
-                queue::AMQPMethod::BindOk(_) | queue::AMQPMethod::UnbindOk(_),
-            )) => {
-                self.subscriptions.on_binding_changed();
-            }
+            BrokerOutput::Confirm { last, is_ack } => self.publishes.confirm(last, is_ack),
             // A return comes just before the confirm of its publish.
             BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::Return(_))) => {
-                let returned = self.unconfirmed.front_mut().filter(|it| it.number == self.confirmed + 1);
-                returned.into_iter().for_each(|it| it.is_unroutable = true);
+                self.publishes.set_reason(None, Reason::NoSubscribers);
+            }
+            BrokerOutput::Response(Response::Refused(number, error)) => {
+                self.publishes.set_reason(Some(number), Reason::of_refusal(&error));
+            }
+            BrokerOutput::Response(Response::MarkerRemoved(packet_id)) => {
+                self.output.acknowledge(kind::PUBCOMP, packet_id, None, wires);
+            }
+            BrokerOutput::Response(Response::Retained { next }) => self.subscriptions.end_page(next),
+            BrokerOutput::Response(Response::Subscriptions(results)) => {
+                self.subscriptions.on_results(&results, &self.client, wires);
+            }
+            BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(_))) => {
+                self.subscriptions.on_consumer_started();
             }
             // The broker has recorded the reason.
             BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::Cancel(_))) => {
@@ -257,10 +181,6 @@ impl Session {
             BrokerOutput::Response(Response::ChannelClosed(error)) => {
                 let error = Error::of_broker(&error);
                 wires.send(CHANNEL, channel::CloseOk {});
-                self.subscriptions
-                    .fail(&error, self.client.is_v5)
-                    .into_iter()
-                    .for_each(|packet| self.output.reply(&packet, wires));
                 self.close(Some(&error), wires);
             }
             _ => {}
@@ -269,6 +189,9 @@ impl Session {
     }
 
     fn advance(&mut self, wires: &mut Wires) {
+        if let Err(error) = self.publishes.answer(self.client.is_v5, &mut self.output, wires) {
+            self.fail(&error, wires);
+        }
         while let Some(packet) = self.subscriptions.take_answer(self.client.is_v5) {
             self.output.reply(&packet, wires);
         }
@@ -277,82 +200,70 @@ impl Session {
             && self.last_packet.is_none()
             && self.output.has_room_for_retained()
         {
-            self.subscriptions.request_retained(&self.client, &self.settings, wires);
+            self.subscriptions.request_retained(wires);
         }
     }
 
-    fn confirm(&mut self, last: u64, is_ack: bool, wires: &mut Wires) {
-        self.confirmed = last;
-        while self.unconfirmed.front().is_some_and(|it| it.number <= last)
-            && let Some(Unconfirmed { packet_id, kind, is_unroutable, .. }) = self.unconfirmed.pop_front()
-        {
-            let [high, low] = packet_id.to_be_bytes();
-            match (is_ack, is_unroutable) {
-                (true, false) => self.output.reply(&[kind, 2, high, low], wires),
-                (true, true) => self.output.reply(&[kind, 3, high, low, Reason::NoSubscribers as u8], wires),
-                (false, _) if self.client.is_v5 => {
-                    self.output.reply(&[kind, 3, high, low, Reason::Refused as u8], wires);
-                }
-                // Version 3 cannot refuse a message. Its client sends it again after a reconnect.
-                (false, _) => {
-                    self.unconfirmed.clear();
-                    self.fail(
-                        &Reason::Refused.with(
-                            "a message was refused, for instance because a queue is full or not available",
-                        ),
-                        wires,
-                    );
+    fn deliver(&mut self, delivery: &Delivery<'_>, wires: &mut Wires) {
+        let properties = Properties::parse(delivery.header).unwrap_or_default();
+        let original = MqttOriginal::of(&properties).unwrap_or_default();
+        let is_own = original.client_id == self.client.id;
+        let awaits_puback = match self.subscriptions.judge(delivery, is_own, original.is_retained) {
+            Verdict::Send(found) => self.send(delivery, &properties, &found, Some(delivery.tag), wires),
+            Verdict::Unwanted => Ok(false),
+            Verdict::Forbidden => Err("the user may no longer read its topic"),
+        };
+        let is_settled = subscriptions::needs_no_ack(delivery.consumer_tag);
+        match awaits_puback {
+            Ok(false) if !is_settled => wires.broker.ack(CHANNEL, delivery.tag, false),
+            Ok(_) => {}
+            Err(reason) => {
+                report_skipped(reason, wires);
+                // A policy can keep a rejected message as a dead letter.
+                if !is_settled {
+                    wires.broker.nack_delivery(CHANNEL, delivery.tag, false);
                 }
             }
         }
     }
 
-    fn deliver(&mut self, delivery: &Delivery<'_>, wires: &mut Wires) {
-        let (properties, qos) = (
-            Properties::parse(delivery.header).unwrap_or_default(),
-            u8::from(delivery.consumer_tag == b"qos1"),
-        );
-        let original = Original::of(&properties);
-        let (is_own, is_retained) = original
-            .as_ref()
-            .map_or((false, false), |it| (it.client_id == self.client.id.as_bytes(), it.is_retained));
-        let retain = self.subscriptions.accept(delivery.routing_key, qos, is_own, is_retained);
-        let is_sent =
-            retain.map(|retain| self.send(delivery, &properties, qos, retain, Some(delivery.tag), wires));
-        match is_sent {
-            _ if qos == 0 => {}
-            // The specification says to drop it. As a rejected message it is counted, and a policy can keep it.
-            Some(false) => wires.broker.nack_delivery(CHANNEL, delivery.tag, false),
-            Some(true) if properties.delivery_mode == Some(2) => {}
-            Some(true) | None => wires.broker.ack(CHANNEL, delivery.tag, false),
-        }
-    }
-
     fn deliver_retained(&mut self, delivery: &Delivery<'_>, wires: &mut Wires) {
-        if let Some(qos) = self.subscriptions.accept_retained(delivery.routing_key) {
+        if let Some(found) = self.subscriptions.match_retained(delivery.routing_key) {
             let properties = Properties::parse(delivery.header).unwrap_or_default();
-            self.send(delivery, &properties, qos, true, None, wires);
+            if let Err(reason) = self.send(delivery, &properties, &found, None, wires) {
+                report_skipped(reason, wires);
+            }
         }
     }
 
-    /// Sends a message with the lower of its own QoS and that of its subscription. Returns false if it is too large for the client.
+    /// Sends a message with the lower of its own QoS and that of its subscriptions. Returns whether a `PUBACK` will follow, or why
+    /// the client cannot get the message.
     fn send(
         &mut self,
         delivery: &Delivery<'_>,
         properties: &Properties<'_>,
-        qos: u8,
-        is_retained: bool,
+        found: &Match,
         tag: Option<u64>,
         wires: &mut Wires,
-    ) -> bool {
+    ) -> Result<bool, &'static str> {
+        let mapping = self.settings.topic_mapping;
+        let topic =
+            message::topic(delivery.routing_key, mapping).ok_or("its routing key gives no valid topic")?;
         let encoded = self.client.is_v5.then(|| {
-            message::properties_for_client(properties, Original::of(properties).as_ref(), wires.now_ms)
+            let original = MqttOriginal::of(properties);
+            let mut out =
+                message::properties_for_client(properties, original.as_ref(), mapping, wires.now_ms);
+            for subscription_id in &found.ids {
+                out.push(id::SUBSCRIPTION_ID);
+                put_length(&mut out, *subscription_id as usize);
+            }
+            out
         });
         let head = Head {
-            topic: &message::topic(delivery.routing_key),
-            needs_ack: qos == 1 && properties.delivery_mode == Some(2),
+            topic: &topic,
+            needs_ack: found.qos == 1 && properties.delivery_mode == Some(2),
             is_duplicate: delivery.redelivered,
-            is_retained,
+            is_retained: found.is_retained,
             properties: encoded.as_deref(),
             body_bytes: body_size(delivery.header)
                 .and_then(|bytes| bytes.try_into().ok())
@@ -360,13 +271,20 @@ impl Session {
         };
         let fits = self.output.begin(&head, tag, self.client.packet_bytes_max, wires);
         self.output.continue_body(delivery.body, wires);
-        fits
+        if fits { Ok(head.needs_ack) } else { Err("it exceeds the client's Maximum Packet Size") }
     }
 }
 
-fn publish_bytes_max(settings: &Settings) -> usize {
+/// Counts a message in the record of failures. A client would close its connection at such a message, and then get it again.
+fn report_skipped(reason: &str, wires: &mut Wires) {
+    Reason::Refused
+        .with(format!("a message is skipped for an MQTT subscriber, because {reason}"))
+        .report(wires);
+}
+
+fn packet_bytes_max(settings: &Settings) -> usize {
     usize::try_from(settings.limits.body_max)
         .unwrap_or(usize::MAX)
-        .saturating_add(CONTROL_BYTES_MAX)
+        .saturating_add(HEAD_BYTES_MAX)
         .min(LENGTH_MAX)
 }

@@ -1,13 +1,18 @@
 //! Plays both the client and the broker. `amqp-tests/connections/mqtt.rs` has the tests that need a real one.
 
-use amq_protocol::protocol::{AMQPClass, basic, connection, queue};
+use amq_protocol::protocol::{AMQPClass, basic, connection};
 use warren_protocol::connection::Limits;
+use warren_protocol::error::AmqpError;
 use warren_protocol::inbound::{Inbound, Input};
 use warren_protocol::negotiation::PROTOCOL_HEADER;
 use warren_protocol::properties::{Properties, encode_header};
-use warren_protocol::translation::{BrokerOutput, Delivery, RETAINED_TAG, Response, Translator, Wires};
+use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::{
+    BrokerOutput, Delivery, Fence, Filter, OpenedSession, RETAINED_TAG, Request, Response, Subscription,
+    SubscriptionOptions, TopicMapping, Translator, Wires,
+};
 
-use crate::message::{binding_key, routing_key, topic};
+use crate::message::{filter, routing_key, topic};
 use crate::{Connection, Settings};
 
 const V3: &[u8] = b"\0\x04MQTT\x04\x02\0\0\0\x01c";
@@ -29,7 +34,7 @@ impl Peers {
             exchange: "amq.topic".to_owned(),
             prefetch: 10,
             session_expiry_s_max: 60,
-            durable_queue_type: "classic",
+            topic_mapping: TopicMapping::Exact,
         };
         let mut peers =
             Self { translator: Connection::new(settings), wires: Wires::default(), received: Vec::new() };
@@ -38,6 +43,10 @@ impl Peers {
     }
 
     fn open(connect: &[u8]) -> Self {
+        Self::resume(connect, OpenedSession::default())
+    }
+
+    fn resume(connect: &[u8], session: OpenedSession) -> Self {
         let mut peers = Self::new();
         peers.write(0x10, connect);
         peers.of_connection(connection::AMQPMethod::Tune(connection::Tune {
@@ -46,8 +55,9 @@ impl Peers {
         }));
         peers.of_connection(connection::AMQPMethod::OpenOk(Default::default()));
         assert_eq!(peers.read(), b"", "the CONNACK waits for the session");
-        peers.output(BrokerOutput::Response(Response::Session([None, None])));
-        assert_eq!(peers.read()[2..4], [0, 0]);
+        let is_resumed = session.fence.is_resumed();
+        peers.output(BrokerOutput::Response(Response::Session(Box::new(session))));
+        assert_eq!(peers.read()[2..4], [is_resumed.into(), 0]);
         peers.inputs();
         peers
     }
@@ -57,9 +67,15 @@ impl Peers {
         let mut peers = Self::open(V5);
         peers.write(0x82, &[0, 1, 0, 0, 1, b'#', options]);
         assert_eq!(peers.read(), b"", "the SUBACK waits for the binding");
-        peers.output(BrokerOutput::Method(AMQPClass::Queue(queue::AMQPMethod::BindOk(Default::default()))));
-        assert_eq!(peers.read(), [0x90, 4, 0, 1, 0, (options & 3).min(1)]);
+        assert_eq!(peers.answer(vec![Ok(())]), [0x90, 4, 0, 1, 0, (options & 3).min(1)]);
+        peers.inputs();
         peers
+    }
+
+    fn answer(&mut self, results: Vec<Result<(), AmqpError>>) -> Vec<u8> {
+        self.output(BrokerOutput::Response(Response::Subscriptions(results)));
+        self.output(BrokerOutput::Method(AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(Default::default()))));
+        self.read()
     }
 
     /// Sends a packet byte by byte.
@@ -126,6 +142,14 @@ impl Peers {
         let describe = |input: &Input<'_>| match input {
             Input::Ack { tag, .. } => Some(format!("ack {tag}")),
             Input::Nack { tag, requeue: false, .. } => Some(format!("reject {tag}")),
+            Input::Request { request, .. } => match &**request {
+                Request::CommitOnce(marker) => Some(format!("commit {}", marker.packet_id)),
+                Request::RemoveMarker(packet_id) => Some(format!("remove {packet_id}")),
+                Request::Subscribe(all) => Some(format!("subscribe {}", all.len())),
+                Request::Report { is_about_message: true, .. } => Some("report".to_owned()),
+                _ => None,
+            },
+            _ if input.method_id() == (60, 30) => Some("cancel".to_owned()),
             _ if input.method_id() == (10, 50) => Some("close".to_owned()),
             _ => input.publish().map(|it| format!("publish {}", it.routing_key.escape_ascii())),
         };
@@ -194,7 +218,14 @@ fn messages_that_a_client_cannot_or_must_not_get_are_settled() {
     assert_eq!(peers.deliver(1, "t", &own, b""), b"");
     assert_eq!(peers.deliver(2, "$SYS", &persistent(0), b""), b"");
     assert_eq!(peers.deliver(3, "t", &persistent(100), &[0; 100]), b"");
-    assert_eq!(peers.inputs(), ["ack 1", "ack 2", "reject 3"]);
+    for (tag, key) in [(4, "a.*"), (5, "a\n"), (6, "")] {
+        assert_eq!(peers.deliver(tag, key, &persistent(0), b""), b"");
+    }
+    let rejected = (3..=6).flat_map(|tag| ["report".to_owned(), format!("reject {tag}")]);
+    assert_eq!(
+        peers.inputs(),
+        ["ack 1", "ack 2"].map(str::to_owned).into_iter().chain(rejected).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -219,16 +250,22 @@ fn an_alias_stands_for_its_topic() {
 
 #[test]
 fn mistakes_get_their_reason_codes() {
-    let cases: [(u8, &[u8], u8); 9] = [
+    let cases: [(u8, &[u8], u8); 15] = [
         (0x30, b"\0\x05t", 0x81),
         (0x32, b"\0\x01t\0\0\0", 0x81),
         (0x10, V5, 0x82),
         (0x30, b"\0\0\x03\x23\0\x01", 0x82),
-        (0x82, b"\0\x01\0\0\x02a#\0", 0x8f),
+        (0x82, b"\0\x01\0\0\x02a#\0", 0x81),
         (0x30, b"\0\x01+\0", 0x90),
         (0x30, b"\0\x01t\x03\x23\0\x11", 0x94),
-        (0x34, b"\0\x01t\0\x01\0", 0x9b),
-        (0x82, b"\0\x01\x02\x0b\x01\0\x01t\0", 0xa1),
+        (0x30, b"\0\x02t\n\0", 0x81),
+        (0x30, b"\0\x01t\x06\x03\0\x03\xef\xbf\xbe", 0x81),
+        (0x38, b"\0\x01t\0", 0x81),
+        (0x30, b"\0\x01t\x02\x01\x02", 0x82),
+        (0x30, b"\0\x01t\x02\x0b\x01", 0x82),
+        (0x30, b"\0\x01t\x04\x08\0\x01#", 0x82),
+        (0x82, b"\0\x01\x02\x0b\0\0\x01t\0", 0x82),
+        (0x82, b"\0\x01\0\0\x0a$share/g/t\x04", 0x82),
     ];
     for (first, content, code) in cases {
         let mut peers = Peers::open(V5);
@@ -254,15 +291,125 @@ fn a_bad_connect_is_refused_before_the_login() {
 }
 
 #[test]
-fn topics_and_keys_convert() {
+fn each_topic_has_a_key_of_its_own_unless_the_mapping_is_that_of_rabbitmq() {
+    let (exact, rabbitmq) = (TopicMapping::Exact, TopicMapping::RabbitMq);
+    assert_eq!([exact, rabbitmq].map(|it| routing_key("/v1.0/*", it).unwrap()), [".v1/0.+", ".v1.0.*"]);
+    assert_eq!([exact, rabbitmq].map(|it| filter("+/*/#", it).unwrap().unwrap().key), ["*.+.#", "*.*.#"]);
+    assert_eq!(topic(b".v1/0.+", exact).unwrap(), "/v1.0/*");
+    for text in ["", "a/#/b", "a+", "a.#", "$share/g", "$share//#", "$share/+/t"] {
+        assert!(filter(text, exact).is_err(), "{text}");
+    }
+    assert_eq!(filter(&"a".repeat(256), exact), Ok(None));
+}
+
+#[test]
+fn a_repeated_publish_with_qos_2_is_passed_on_once() {
+    let mut peers = Peers::open(V5);
+    let publish = |peers: &mut Peers, body| peers.write(0x34, &[0, 1, b't', 0, 7, 0, body]);
+    [1, 1].into_iter().for_each(|body| publish(&mut peers, body));
+    assert_eq!(peers.confirm(1, true), [0x50, 2, 0, 7]);
+    publish(&mut peers, 1);
+    peers.write(0x62, &[0, 7, 0, 0]);
     assert_eq!(
-        (routing_key("/a/b.c").unwrap(), binding_key("+/a/#").unwrap()),
-        (".a.b.c".to_owned(), "*.a.#".to_owned())
+        (peers.read(), peers.inputs()),
+        (vec![0x50, 2, 0, 7, 0x70, 2, 0, 7], vec!["publish t".to_owned()])
     );
-    assert!(
-        ["", "a/#/b", "a+", &"a".repeat(256)]
-            .iter()
-            .all(|text| binding_key(text).is_err() && routing_key(text).is_err())
+    // After a PUBCOMP or a refusal, the packet ID is free.
+    publish(&mut peers, 1);
+    assert_eq!(peers.confirm(2, false), [0x50, 3, 0, 7, 0x83]);
+    publish(&mut peers, 1);
+    assert_eq!(peers.inputs(), ["publish t", "publish t"]);
+}
+
+#[test]
+fn a_lasting_session_leaves_its_markers_to_the_broker() {
+    let fence = Fence { token: 2, session: 1, expiry_s: 0 };
+    let mut peers = Peers::resume(V3, OpenedSession { fence, ..OpenedSession::default() });
+    peers.write(0x34, b"\0\x01t\0\x07");
+    peers.write(0x62, &[0, 3]);
+    assert_eq!(
+        (peers.read(), peers.inputs()),
+        (Vec::new(), ["publish t", "commit 7", "remove 3"].map(str::to_owned).into())
     );
-    assert_eq!([topic(b"a.#"), topic(b"")], ["a/_", "_"]);
+    peers.output(BrokerOutput::Response(Response::MarkerRemoved(3)));
+    assert_eq!(peers.read(), [0x70, 2, 0, 3]);
+}
+
+#[test]
+fn version_5_keeps_its_connection_after_a_denied_publish_or_subscription() {
+    let (mut peers, denied) = (Peers::open(V5), AmqpError::channel(ReplyCode::AccessRefused, "no"));
+    peers.write(0x32, b"\0\x01t\0\x01\0");
+    peers.write(0x32, b"\0\x01t\0\x02\x02\x01\x01\xff");
+    peers.write(0x32, b"\0\x06$SYS/x\0\x03\0");
+    peers.output(BrokerOutput::Response(Response::Refused(1, denied.clone())));
+    assert_eq!(peers.confirm(1, false), [0x40, 3, 0, 1, 0x87, 0x40, 3, 0, 2, 0x99, 0x40, 3, 0, 3, 0x87]);
+    peers.write(0x82, b"\0\x04\0\0\x01a\x21\0\x01b\x21");
+    assert_eq!(peers.answer(vec![Err(denied), Ok(())]), [0x90, 5, 0, 4, 0, 0x87, 1]);
+    assert_eq!(peers.inputs(), ["publish t", "report", "report", "subscribe 2"]);
+}
+
+#[test]
+fn a_large_subscribe_becomes_several_requests_and_has_one_answer() {
+    let mut peers = Peers::open(V3);
+    let filters = (0..300).flat_map(|number| [&[0, 250], format!("{number:250}").as_bytes(), &[0]].concat());
+    peers.write(0x82, &[0, 1].into_iter().chain(filters).collect::<Vec<_>>());
+    assert_eq!(peers.inputs(), ["subscribe 256", "subscribe 44"]);
+    assert_eq!([256, 44].map(|count| peers.answer(vec![Ok(()); count]).len()), [0, 305]);
+}
+
+#[test]
+fn a_message_has_the_identifiers_of_its_permitted_subscriptions() {
+    let subscription = |key: &str, id, is_permitted| {
+        let options = SubscriptionOptions { qos: 1, id, ..SubscriptionOptions::default() };
+        (Subscription { filter: Filter { group: None, key: key.to_owned() }, options }, is_permitted)
+    };
+    let subscriptions = vec![
+        subscription("t", Some(7), true),
+        subscription("t.#", Some(300), true),
+        subscription("#", Some(1), false),
+    ];
+    let mut peers = Peers::resume(V5, OpenedSession { subscriptions, ..OpenedSession::default() });
+    assert_eq!(peers.deliver(1, "t", &persistent(0), b""), b"\x32\x0b\0\x01t\0\x01\x05\x0b\x07\x0b\xac\x02");
+    assert_eq!(
+        (peers.deliver(2, "secret", &persistent(0), b""), peers.inputs()),
+        (Vec::new(), vec!["report".to_owned(), "reject 2".to_owned()])
+    );
+}
+
+#[test]
+fn a_member_of_a_shared_subscription_cancels_its_consumer_before_it_leaves() {
+    let mut peers = Peers::open(V3);
+    peers.write(0x82, b"\0\x01\0\x0a$share/g/t\0");
+    peers.answer(vec![Ok(())]);
+    let (consumer_tag, header) = (b"mqtt-share-g/t", &persistent(0));
+    peers.output(BrokerOutput::Deliver(Delivery {
+        consumer_tag,
+        tag: 1,
+        header,
+        routing_key: b"t",
+        ..Delivery::default()
+    }));
+    peers.write(0xa2, b"\0\x02\0\x0a$share/g/t");
+    assert_eq!(
+        (peers.read(), peers.inputs()),
+        (b"\x30\x03\0\x01t".to_vec(), ["subscribe 1", "ack 1", "cancel"].map(str::to_owned).into())
+    );
+}
+
+#[test]
+fn a_bridge_does_not_get_its_own_messages() {
+    let mut peers = Peers::open(b"\0\x04MQTT\x84\x02\0\0\0\x01c");
+    peers.write(0x82, b"\0\x01\0\x01#\x01");
+    peers.answer(vec![Ok(())]);
+    let header = peers.header_of(0x32, b"\0\x01t\0\x02");
+    assert_eq!((peers.deliver(1, "t", &header, b""), peers.inputs()), (Vec::new(), vec!["ack 1".to_owned()]));
+}
+
+#[test]
+fn a_user_property_named_cc_reaches_subscribers_and_routes_nothing() {
+    let mut peers = Peers::subscribed(0x20);
+    let content = b"\0\x01t\x08\x26\0\x02CC\0\x01x";
+    let header = peers.header_of(0x30, content);
+    assert_eq!(Properties::parse(&header).unwrap().headers, None);
+    assert_eq!(peers.deliver(1, "t", &header, b"")[2..], *content);
 }

@@ -111,6 +111,14 @@ pub mod net {
         rustix::io::ioctl_fionread(socket).is_ok_and(|count| count > 0)
     }
 
+    /// Asks the system whether a read would find the end of the connection, which the runtime may not have noticed yet.
+    pub fn is_at_end(socket: &TcpStream) -> bool {
+        match recv(socket, &mut [0], RecvFlags::PEEK) {
+            Ok((_, count)) => count == 0,
+            Err(error) => error == rustix::io::Errno::CONNRESET,
+        }
+    }
+
     /// Reads into the spare capacity of `into`, without waiting and without waking the task later.
     ///
     /// A short read shows that the socket is empty. The runtime's own `try_read` would need a second system call for that.

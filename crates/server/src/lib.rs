@@ -41,7 +41,8 @@ pub use admin::messages::backup::selection::BackupSelection;
 pub use admin::messages::filter::MessageFilter;
 pub use admin::messages::found_message::FoundMessage;
 pub use admin::messages::handle::{
-    Backups, FetchedMessage, GET_BYTES_MAX, Messages, Publication, RestoreOutcome, VhostSearchResult,
+    Backups, FetchedMessage, GET_BYTES_MAX, Messages, Publication, RestoreOutcome, RetainedDeletion,
+    RetainedTopics, VhostSearchResult,
 };
 pub use admin::messages::requests::{
     JobAction, JobSpec, JobState, JobStatus, MessageSearch, MessageSource, QueueName, SearchResult,

@@ -376,6 +376,7 @@ fn expires_limits_the_time_to_live_from_the_moment_of_the_publish() {
 fn headers_that_are_not_applied_are_refused_unless_they_ask_for_nothing() {
     let cases = [
         ("SUBSCRIBE\nselector:colour = 'blue'", true),
+        ("SUBSCRIBE\nselector:false", true),
         ("SUBSCRIBE\nbrowser:true", true),
         ("SUBSCRIBE\nno-local:true", true),
         ("SUBSCRIBE\nactivemq.subscriptionName:n", true),

@@ -28,7 +28,9 @@ pub(crate) fn check(frame: &Frame<'_>, kind: Kind) -> Result<(), Error> {
             ) => "send the message with 'x-delay' to an exchange of the type x-delayed-message",
             _ => continue,
         };
-        if !matches!(value.trim(), "" | "0" | "false" | "False") {
+        // A selector that is false asks for no message at all.
+        let is_off = name != "selector" && matches!(value.trim(), "0" | "false" | "False");
+        if !is_off && !value.trim().is_empty() {
             let destination = frame.header("destination").unwrap_or_default();
             let text = format!("'{name}' is not supported for '{destination}': {remedy}.\n");
             return Err(Error::new("Unsupported header", text));

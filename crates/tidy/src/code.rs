@@ -66,7 +66,7 @@ const UNFINISHED: [&str; 9] =
 const STORE: &str = "crates/broker/src/queue/store";
 
 /// Structs that the store takes or returns by value. Their fields give no access to its state.
-const STORE_VALUES: [&str; 13] = [
+const STORE_VALUES: [&str; 14] = [
     "ChunkData",
     "ChunkWrite",
     "CommitKey",
@@ -76,6 +76,7 @@ const STORE_VALUES: [&str; 13] = [
     "Layout",
     "LogRecord",
     "Prepared",
+    "PublisherChange",
     "Retained",
     "SegmentPosition",
     "StoredOffset",

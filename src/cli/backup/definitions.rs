@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use warren_broker::shovel::Component;
+use warren_broker::topology::CLUSTER_NAME;
 use warren_server::BackupSource;
 
 use super::Selection;
@@ -96,6 +97,19 @@ pub(super) fn take(definitions: &mut Value, is_taken: impl Fn(&str, &Value) -> b
     retain(&mut taken, &is_taken);
     retain(definitions, |section, object| !is_taken(section, object));
     taken
+}
+
+/// Returns the name of the cluster that was backed up, and removes the parameter with which an import would set that name.
+pub(super) fn take_cluster_name(definitions: &mut Value) -> Option<String> {
+    let taken =
+        take(definitions, |section, object| section == "global_parameters" && object["name"] == CLUSTER_NAME);
+    let parameter = taken["global_parameters"][0]["value"].as_str();
+    parameter.or_else(|| definitions["original_cluster_name"].as_str()).map(str::to_owned)
+}
+
+pub(super) fn set_cluster_name(definitions: &mut Value, name: &str) {
+    let parameters = definitions.get_mut("global_parameters").and_then(Value::as_array_mut);
+    parameters.into_iter().for_each(|all| all.push(json!({"name": CLUSTER_NAME, "value": name})));
 }
 
 /// Marks the streams among these sources as restored, so that no new message gets an offset of their originals.

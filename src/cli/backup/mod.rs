@@ -108,6 +108,7 @@ fn row_of(source: &BackupSource) -> Value {
         MessageSource::Delayed => "delayed",
         MessageSource::Transactions => "half",
         MessageSource::Undeliverable | MessageSource::AtLeastOnce => "undeliverable",
+        MessageSource::Retained => "retained",
     };
     json!({"vhost": source.name.vhost, "name": source.name.object_name(), "kind": kind})
 }

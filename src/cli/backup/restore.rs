@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use warren_broker::shovel::Component;
 use warren_management::definitions::Boundary;
 use warren_server::backup_file::{Block, Contents, FileReader};
 use warren_server::{BackupSource, MessageSource, QueueName, RestoreOutcome, SavedMessage};
@@ -27,7 +28,7 @@ use crate::cli::access::{Access, Output};
 use crate::cli::definitions::{describe_object, send_import};
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment};
-use crate::cli::output::{items, print_progress, print_result, print_rows, print_warning};
+use crate::cli::output::{field_text, items, print_progress, print_result, print_rows, print_warning};
 
 /// Number of sources that one request checks.
 const CHECKED_SOURCES_MAX: usize = 200;
@@ -50,6 +51,9 @@ pub(crate) struct Restore {
     /// Let the time to live of all messages in queues begin again
     #[arg(long)]
     restart_ttl: bool,
+    /// Do not take over the name of the cluster that was backed up
+    #[arg(long)]
+    keep_cluster_name: bool,
     /// Check the file and the broker without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -98,6 +102,7 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
     let mut definitions = restore.definitions(contents.definitions, &existing)?;
     definitions::reserve_offsets(&mut definitions, &existing, targets.iter().flatten().map(|it| &it.source));
     restore.check_broker(&node, checked.as_ref().unwrap_or(&targets), checked.is_some())?;
+    restore.name_cluster(&mut definitions, &field_text(&node.get("cluster-name")?, "name"));
     if restore.dry_run {
         let targets = checked.map_or_else(|| count_messages(reader, targets, None).map_err(refused), Ok)?;
         restore.report_late(&targets);
@@ -252,11 +257,35 @@ impl Restore {
         Ok(definitions)
     }
 
+    /// Lets a complete restore take over the name of the original cluster. Federation links name their queues upstream after
+    /// their cluster, so with another name they would abandon the messages that wait there. But the original may still run,
+    /// which only the user knows, so a difference is always reported. `present` is the name of the broker.
+    fn name_cluster(&self, definitions: &mut Value, present: &str) {
+        let Some(saved) = definitions::take_cluster_name(definitions).filter(|saved| saved != present) else {
+            return;
+        };
+        // The users are missing if the backup or the restore is about one vhost.
+        let is_complete = !items(&definitions["users"]).is_empty() && self.selection.queues.is_none();
+        let is_upstream = |parameter| Component::of_json(parameter) == Some(Component::Upstream);
+        if is_complete && !self.keep_cluster_name {
+            definitions::set_cluster_name(definitions, &saved);
+            print_warning(&format!(
+                "the restore renames this cluster from '{present}' to '{saved}'. Two running clusters must not share a name: \
+                 if the original still runs, use --keep-cluster-name, or change the global parameter cluster_name"
+            ));
+        } else if items(&definitions["parameters"]).iter().any(is_upstream) {
+            print_warning(&format!(
+                "this cluster keeps its name '{present}', so its federation links will not get the messages that wait \
+                 upstream for '{saved}'. To get them, set the global parameter cluster_name before the links start"
+            ));
+        }
+    }
+
     /// Fails if a queue must not be restored. `is_counted` says whether the targets know their messages.
     fn check_broker(&self, node: &ApiClient, targets: &Targets, is_counted: bool) -> Result<(), CliError> {
-        // Each backup lists the undeliverable messages of its vhosts, even if these never had any.
+        // Each backup lists the undeliverable and retained messages of its vhosts, even if these have none.
         let is_unused =
-            |it: &&Target| is_counted && it.messages == 0 && it.source.name.source.is_undeliverable();
+            |it: &&Target| is_counted && it.messages == 0 && it.source.name.source.belongs_to_vhost();
         let sources: Vec<_> = targets.iter().flatten().filter(|target| !is_unused(target)).collect();
         let mut obstacles = Vec::<String>::new();
         for targets in sources.chunks(CHECKED_SOURCES_MAX) {
@@ -358,7 +387,8 @@ impl Restore {
         };
         let overdue = late(&|source| source.name.source == MessageSource::Delayed);
         let too_old = late(&|source| source.is_stream);
-        let expired = late(&|_| true) - overdue - too_old;
+        let retained = late(&|source| source.name.source == MessageSource::Retained);
+        let expired = late(&|_| true) - overdue - too_old - retained;
         let remedy = if self.restart_ttl {
             "their time to live begins again"
         } else {
@@ -367,6 +397,7 @@ impl Restore {
         for (count, text) in [
             (expired, format!("messages have expired: {remedy}")),
             (overdue, "delayed messages are overdue: they are routed at once".to_owned()),
+            (retained, "retained messages have expired: subscribers do not get them".to_owned()),
             (too_old, "messages are older than their stream allows: its retention removes them".to_owned()),
         ] {
             if count > 0 {
@@ -387,7 +418,7 @@ impl Restore {
     }
 
     fn print_counts(&self, targets: &Targets, columns: &[&str], more: impl IntoIterator<Item = Value>) {
-        let is_shown = |it: &&Target| it.messages > 0 || !it.source.name.source.is_undeliverable();
+        let is_shown = |it: &&Target| it.messages > 0 || !it.source.name.source.belongs_to_vhost();
         let rows = targets.iter().flatten().filter(is_shown).map(|target| {
             let Target { source, messages, late, restored, .. } = target;
             let mut row = row_of(source);
@@ -425,6 +456,8 @@ impl Target {
         let reason =
             self.failure.as_deref().or(self.invalid.as_deref()).unwrap_or(if self.source.is_stream {
                 "other messages have taken their offsets, or the stream was not available"
+            } else if self.source.name.source == MessageSource::Retained {
+                "they exceed a limit of the vhost, or its retained messages were not available"
             } else {
                 "they exceed a length limit, or the queue was not available"
             });

@@ -135,7 +135,7 @@ impl Saving<'_> {
         };
         file.complete().map_err(failed)?;
         let counted = contents.sources.iter().zip(counts);
-        let rows = counted.filter(|(source, count)| *count > 0 || !source.name.source.is_undeliverable());
+        let rows = counted.filter(|(source, count)| *count > 0 || !source.name.source.belongs_to_vhost());
         let rows = rows.map(|(source, count)| {
             let mut row = row_of(source);
             row["messages"] = json!(count);

@@ -15,7 +15,7 @@ use super::refusals;
 pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 14] = [
+const SAME: [(&str, &str); 13] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
@@ -29,7 +29,6 @@ const SAME: [(&str, &str); 14] = [
     ("mqtt.vhost", "mqtt.vhost"),
     ("mqtt.exchange", "mqtt.exchange"),
     ("mqtt.prefetch", "mqtt.prefetch"),
-    ("mqtt.durable_queue_type", "mqtt.durable_queue_type"),
 ];
 
 /// Warren's settings for those of RabbitMQ.
@@ -51,6 +50,7 @@ impl Translation {
         translator.http_listeners("prometheus", "metrics", 15692)?;
         translator.protocol_listeners("stomp")?;
         translator.protocol_listeners("mqtt")?;
+        translator.topic_mapping()?;
         translator.tls()?;
         translator.definitions()?;
         translator.log_level()?;
@@ -362,6 +362,16 @@ impl Translator {
             }
         };
         self.set("security.certificate_user", field, &entry);
+        Ok(())
+    }
+
+    /// The bindings and permissions of a migrating user assume RabbitMQ's mapping. Sparkplug B needs the dot in `spBv1.0`.
+    fn topic_mapping(&mut self) -> Result<(), String> {
+        let sparkplug = self.entries.take("mqtt.sparkplug")?;
+        if !sparkplug.as_ref().map_or(Ok(false), Entry::flag)? {
+            let (setting, key) = ("RabbitMQ's default".to_owned(), "mqtt.topic_mapping".to_owned());
+            self.overlays.push(Overlay { setting, key, value: "rabbitmq".to_owned() });
+        }
         Ok(())
     }
 

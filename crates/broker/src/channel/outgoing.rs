@@ -292,7 +292,7 @@ mod tests {
             for _ in 0..rounds {
                 let mut expected: Vec<((u64, u16), Vec<u8>)> = Vec::new();
                 for (at, key) in (0u8..).zip(&publishes) {
-                    let target = TargetQueue { shard: 0, id: QueueId(key.0), durable: false, drops_duplicates: false };
+                    let target = TargetQueue { shard: 0, id: QueueId(key.0), durable: false, drops_duplicates: false, is_best_effort: false };
                     outgoing.append(ChannelId { number: key.1, epoch: 1 }, target, false, None, |records| records.push(at));
                     match expected.iter_mut().find(|(batch_key, _)| batch_key == key) {
                         Some((_, records)) => records.push(at),
@@ -350,7 +350,7 @@ mod tests {
             publishes in prop::collection::vec((0usize..4, any::<bool>()), 0..30),
         ) {
             let targets = |ids: &[u64]| -> Route {
-                ids.iter().map(|id| TargetQueue { shard: 0, id: QueueId(*id), durable: false, drops_duplicates: false }).collect()
+                ids.iter().map(|id| TargetQueue { shard: 0, id: QueueId(*id), durable: false, drops_duplicates: false, is_best_effort: false }).collect()
             };
             let routes = [targets(&[1, 2, 3]), targets(&[1, 2, 3]), targets(&[2, 4]), targets(&[3])];
             let mut outgoing = OutgoingBatches::default();
@@ -385,7 +385,13 @@ mod tests {
     #[test]
     fn queues_of_a_route_share_records() {
         let route: Route = (0..3)
-            .map(|id| TargetQueue { shard: 0, id: QueueId(id), durable: false, drops_duplicates: false })
+            .map(|id| TargetQueue {
+                shard: 0,
+                id: QueueId(id),
+                durable: false,
+                drops_duplicates: false,
+                is_best_effort: false,
+            })
             .collect();
         let mut outgoing = OutgoingBatches::default();
         for _ in 0..2 {
@@ -398,8 +404,13 @@ mod tests {
 
     #[test]
     fn a_large_message_does_not_cause_large_allocations_for_other_queues() {
-        let target =
-            |number| TargetQueue { shard: 0, id: QueueId(number), durable: false, drops_duplicates: false };
+        let target = |number| TargetQueue {
+            shard: 0,
+            id: QueueId(number),
+            durable: false,
+            drops_duplicates: false,
+            is_best_effort: false,
+        };
         let mut outgoing = OutgoingBatches::default();
         outgoing.append(CHANNEL, target(0), false, None, |records| records.resize(8 << 20, 0));
         assert_eq!(close(&mut outgoing).count(), 1);

@@ -106,7 +106,13 @@ mod tests {
     use crate::ids::QueueId;
 
     fn route(number: u64) -> Route {
-        Arc::from([TargetQueue { shard: 0, id: QueueId(number), durable: false, drops_duplicates: false }])
+        Arc::from([TargetQueue {
+            shard: 0,
+            id: QueueId(number),
+            durable: false,
+            drops_duplicates: false,
+            is_best_effort: false,
+        }])
     }
 
     #[test]

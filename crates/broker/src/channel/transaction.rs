@@ -155,7 +155,13 @@ mod tests {
     }
 
     fn publish(transaction: &mut Transaction, queue: u64, message: &Message<'_>) {
-        let target = TargetQueue { id: QueueId(queue), shard: 0, durable: true, drops_duplicates: false };
+        let target = TargetQueue {
+            id: QueueId(queue),
+            shard: 0,
+            durable: true,
+            drops_duplicates: false,
+            is_best_effort: false,
+        };
         assert!(transaction.add_target(target, || Some(ObjectName::queue("q"))));
         transaction.append(target, message.persistent, |records| message.encode(records));
     }

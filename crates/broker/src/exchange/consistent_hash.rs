@@ -191,7 +191,13 @@ mod tests {
     }
 
     fn hop(id: u64) -> Hop {
-        Hop::Queue(TargetQueue { id: QueueId(id), shard: 0, durable: false, drops_duplicates: false })
+        Hop::Queue(TargetQueue {
+            id: QueueId(id),
+            shard: 0,
+            durable: false,
+            drops_duplicates: false,
+            is_best_effort: false,
+        })
     }
 
     fn binding(id: u64, weight: &str) -> BindingRef<'_> {

@@ -341,7 +341,13 @@ mod tests {
     #[test]
     fn bindings_with_the_same_arguments_share_a_condition() {
         let hop = |id| {
-            Hop::Queue(TargetQueue { id: QueueId(id), shard: 0, durable: false, drops_duplicates: false })
+            Hop::Queue(TargetQueue {
+                id: QueueId(id),
+                shard: 0,
+                durable: false,
+                drops_duplicates: false,
+                is_best_effort: false,
+            })
         };
         let arguments = raw(&[("a", int(1))]);
         let binding = |id| BindingRef { key: "", arguments: &arguments, hop: hop(id) };

@@ -88,7 +88,13 @@ mod tests {
     use super::*;
 
     fn hop(id: u64) -> Hop {
-        Hop::Queue(TargetQueue { id: QueueId(id), shard: 0, durable: false, drops_duplicates: false })
+        Hop::Queue(TargetQueue {
+            id: QueueId(id),
+            shard: 0,
+            durable: false,
+            drops_duplicates: false,
+            is_best_effort: false,
+        })
     }
 
     fn content(hop_set: &HopSet) -> Vec<Hop> {

@@ -10,6 +10,7 @@ use super::consumers::{credit, settling};
 use super::core::Core;
 use super::deletion::{grace_period, pending_deletion};
 use super::incoming::{duplicates, publishing};
+use super::kinds::retained::{self, MarkerRequest};
 use super::kinds::{Kind, waiting};
 use super::operators::{operations, poison};
 use super::store::{Change, StoreState};
@@ -227,6 +228,16 @@ impl Queue {
             operations::execute(core, kind, operation, records, now_ms, to_unix_ms, effects)
         });
         result.unwrap_or(OperationResult::NotFound)
+    }
+
+    /// Returns whether the marker of a publish with QoS 2 was found, or `None` if a newer connection has its client ID.
+    pub fn handle_marker(
+        &mut self,
+        request: &MarkerRequest,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Option<bool> {
+        self.answer(now_ms, effects, |core, _, _| retained::on_marker_request(core, request, now_ms))
     }
 
     #[inline(always)]

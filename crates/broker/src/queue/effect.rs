@@ -120,8 +120,6 @@ pub enum Notice {
     InDoubt(String),
     /// This number of commits and rollbacks has failed so far.
     FailedResolutions(u64),
-    /// There is no room to retain a message of MQTT with this routing key.
-    NotRetained(String),
 }
 
 /// An action for the caller. Effects must be carried out in order.

@@ -63,8 +63,8 @@ pub use incoming::quota::{QuotaStatus, Usage};
 use incoming::{duplicates, producers, quota};
 use kinds::stream::commands;
 pub use kinds::{
-    FeatureStats, GroupInfo, GroupStats, OffsetInfo, RetainedMessage, RetainedPage, StreamStats, TenantInfo,
-    TenantStats, WaitingStats,
+    FeatureStats, GroupInfo, GroupStats, MarkerAction, MarkerRequest, OffsetInfo, RetainedMessage,
+    RetainedPage, StreamStats, TenantInfo, TenantStats, WaitingStats,
 };
 use kinds::{Kind, holders, retained};
 pub use migration::MigrationState;

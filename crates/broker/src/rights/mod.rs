@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 pub use permission::{Permission, PermissionSpec};
 pub use private::private_to;
 pub use scope::Scopes;
-pub use topic::{TopicPermission, TopicPermissionSpec};
+pub use topic::{MqttClient, TopicPermission, TopicPermissionSpec};
 
 /// Name of the default exchange in permissions.
 pub const DEFAULT_EXCHANGE: &str = "amq.default";
@@ -63,11 +63,11 @@ impl VhostRights {
         self.permission.as_ref().is_some_and(|permission| permission.allows(right, name))
     }
 
-    /// Whether the user may use a routing key of a topic exchange. Only clients of MQTT have an ID.
+    /// Whether the user may use a routing key of a topic exchange.
     #[must_use]
-    pub fn allows_key(&self, right: Right, exchange: &str, key: &str, client_id: Option<&str>) -> bool {
+    pub fn allows_key(&self, right: Right, exchange: &str, key: &str, client: Option<&MqttClient>) -> bool {
         self.topics.get(exchange).is_none_or(|topic| {
-            client_id.map_or_else(|| topic.allows(right, key), |id| topic.allows_client(right, key, id))
+            client.map_or_else(|| topic.allows(right, key), |client| topic.allows_client(right, key, client))
         })
     }
 

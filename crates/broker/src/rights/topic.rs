@@ -1,10 +1,12 @@
 //! Permissions for routing keys of a topic exchange (RabbitMQ: Topic Authorisation).
 
 use serde::{Deserialize, Serialize};
+use warren_protocol::translation::TopicMapping;
 
 use super::Right;
 use super::permission::NamePattern;
 
+const USER: &str = "{username}";
 /// Stands for itself unless the client speaks MQTT, as in RabbitMQ.
 const CLIENT_ID: &str = "{client_id}";
 
@@ -23,6 +25,13 @@ impl TopicPermissionSpec {
     fn patterns(&self, user: &str, vhost: &str) -> [String; 2] {
         [&self.write, &self.read].map(|pattern| substitute(pattern, user, vhost, CLIENT_ID))
     }
+}
+
+/// What a topic permission needs to know about a client of MQTT.
+#[derive(Debug, PartialEq, Eq)]
+pub struct MqttClient {
+    pub id: String,
+    pub mapping: TopicMapping,
 }
 
 /// Compiled patterns.
@@ -45,19 +54,28 @@ impl TopicPermission {
         Ok(Self { write: write?, read: read?, spec, owner: (user.to_owned(), vhost.to_owned()) })
     }
 
-    /// A pattern with `{client_id}` is compiled for each check, because a copy for each device would need more memory than
-    /// its connection.
+    /// Names are mapped like the topic in which they stand. Otherwise the user `jo.smith` could not use `sensors/jo.smith`,
+    /// and would get the topics below `sensors/jo/smith`, which belong to the user `jo`.
+    ///
+    /// A pattern that differs from that for AMQP is compiled for each check, because a copy for each device would need more
+    /// memory than its connection.
     #[must_use]
-    pub fn allows_client(&self, right: Right, key: &str, client_id: &str) -> bool {
+    pub fn allows_client(&self, right: Right, key: &str, client: &MqttClient) -> bool {
         let text = if right == Right::Write { &self.spec.write } else { &self.spec.read };
-        if right == Right::Configure || !text.contains(CLIENT_ID) {
+        if right == Right::Configure || !text.contains('{') {
             return self.allows(right, key);
         }
-        let (user, vhost) = &self.owner;
-        // In a binding key, such an ID would be a wildcard for those of all other devices.
-        !client_id.contains(['*', '#'])
-            && NamePattern::new(substitute(text, user, vhost, client_id))
-                .is_ok_and(|pattern| pattern.matches(key))
+        let (user, id) = (client.mapping.key(&self.owner.0), client.mapping.key(&client.id));
+        // In a binding key, such a name would be a wildcard for those of all other devices.
+        let is_wildcard = |placeholder, name: &str| text.contains(placeholder) && name.contains(['*', '#']);
+        if is_wildcard(USER, &user) || is_wildcard(CLIENT_ID, &id) {
+            return false;
+        }
+        if user == self.owner.0 && !text.contains(CLIENT_ID) {
+            return self.allows(right, key);
+        }
+        NamePattern::new(substitute(text, &user, &self.owner.1, &id))
+            .is_ok_and(|pattern| pattern.matches(key))
     }
 
     #[must_use]
@@ -86,7 +104,7 @@ fn substitute(pattern: &str, user: &str, vhost: &str, client_id: &str) -> String
     if !pattern.contains('{') {
         return pattern.to_owned();
     }
-    let names = [("{username}", user), ("{vhost}", vhost), (CLIENT_ID, client_id)];
+    let names = [(USER, user), ("{vhost}", vhost), (CLIENT_ID, client_id)];
     names
         .into_iter()
         .fold(pattern.to_owned(), |text, (placeholder, name)| text.replace(placeholder, &escape(name)))
@@ -117,11 +135,18 @@ mod tests {
         let topic = topic(r"^{username}\.", "^{vhost}{client_id}$");
         assert!(topic.allows(Right::Write, "u.1.key") && !topic.allows(Right::Write, "uX1.key"));
         assert!(topic.allows(Right::Read, "/{client_id}") && !topic.allows(Right::Read, "/c"));
-        assert!(
-            topic.allows_client(Right::Read, "/c.", "c.") && !topic.allows_client(Right::Read, "/cd", "c.")
-        );
-        assert!(!topic.allows_client(Right::Read, "/*", "*"));
         assert_eq!(topic.spec().write, r"^{username}\.");
+    }
+
+    #[test]
+    fn names_are_mapped_like_topics_for_a_client_of_mqtt() {
+        let topic = topic(r"^{username}\.", "^{client_id}$");
+        let allows = |right, key, id: &str| {
+            topic.allows_client(right, key, &MqttClient { id: id.to_owned(), mapping: TopicMapping::Exact })
+        };
+        assert!(allows(Right::Write, "u/1.key", "c") && !allows(Right::Write, "u.1.key", "c"));
+        assert!(allows(Right::Read, "c/d", "c.d") && !allows(Right::Read, "c.d", "c.d"));
+        assert!(!allows(Right::Read, "*", "+") && !allows(Right::Read, "#", "#"));
     }
 
     #[test]

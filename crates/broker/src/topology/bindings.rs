@@ -218,7 +218,7 @@ impl Vhost {
         bindings.iter().filter_map(|binding| self.delete_binding(binding, queues, outcome)).collect()
     }
 
-    fn bindings_to(&self, destination: Hop) -> Vec<Binding> {
+    pub(super) fn bindings_to(&self, destination: Hop) -> Vec<Binding> {
         let range = self.bindings.range(Binding::first_to(destination)..);
         range.take_while(|binding| binding.destination == destination).cloned().collect()
     }

@@ -12,7 +12,7 @@ use crate::rights::{PermissionSpec, TopicPermissionSpec};
 use crate::shovel::{Component, ParameterSpec};
 use crate::versions::ClusterVersion;
 
-use super::{BindingEntry, Change, QueueEntry, Row, UserLimits, VhostLimits};
+use super::{BindingEntry, Change, QueueEntry, Row, SessionCommand, UserLimits, VhostLimits};
 
 /// A change (or check) of vhosts, users, exchanges, queues, bindings or policies.
 ///
@@ -150,8 +150,10 @@ pub enum Command {
     SetDefaultClusterName { name: String },
     /// Creates a vhost's queue for the retained messages of MQTT. No effect if it exists.
     CreateRetainedQueue { vhost: String },
-    /// Replaces the argument `x-expires`, because a client of MQTT chooses the expiry of its session with each connection.
-    SetQueueExpiry { vhost: String, name: String, expires_ms: i64 },
+    /// Changes the session of an MQTT client.
+    MqttSession(Box<SessionCommand>),
+    /// Ends the MQTT sessions of a vhost that have expired at this time, in Unix milliseconds.
+    EndMqttSessions { vhost: String, now_ms: u64 },
 }
 
 /// The destination of a binding.
@@ -227,6 +229,8 @@ pub struct Outcome {
     pub deleted_vhost: Option<String>,
     /// A deleted user, whose connections must be closed.
     pub deleted_user: Option<String>,
+    /// Connections that have lost their MQTT client ID, and must be closed.
+    pub fenced_connections: Vec<ConnectionId>,
 }
 
 impl Outcome {
@@ -246,6 +250,17 @@ impl Outcome {
     pub(super) fn of_new_queue(queue: Arc<QueueEntry>, changes: Vec<Change>) -> Self {
         let new_queues = vec![Arc::clone(&queue)];
         Self { queue: Some(queue), created: true, changes, new_queues, ..Self::default() }
+    }
+
+    /// Adds the result of a later step that has changed queues or bindings.
+    pub(super) fn add(&mut self, step: Self) {
+        self.created |= step.created;
+        self.changes.extend(step.changes);
+        self.new_queues.extend(step.new_queues);
+        self.changed_queues.extend(step.changed_queues);
+        self.deleted_queues.extend(step.deleted_queues);
+        self.deleted_exchanges.extend(step.deleted_exchanges);
+        self.deleted_bindings.extend(step.deleted_bindings);
     }
 
     pub(super) fn has_deletions(&self) -> bool {

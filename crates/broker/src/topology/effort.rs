@@ -1,7 +1,7 @@
 //! Tells the commands that are always quick from those whose work can grow with the size of a vhost.
 
 use super::bindings::Binding;
-use super::{Command, Destination, Topology};
+use super::{Command, Destination, SessionAction, SessionCommand, Topology};
 use crate::exchange::ExchangeKind;
 use crate::ids::QueueId;
 use crate::policy::PolicyScope;
@@ -21,6 +21,17 @@ impl Topology {
             }),
             Command::Bind { vhost, source, .. } => {
                 self.exchange(vhost, source).is_none_or(|it| is_plain(it.kind))
+            }
+            Command::MqttSession(command) => {
+                let SessionCommand { vhost, client_id, action, .. } = &**command;
+                let count = match action {
+                    SessionAction::Subscribe(subscriptions) => subscriptions.len(),
+                    SessionAction::Unsubscribe(filters) => filters.len(),
+                    _ => self.vhosts.get(vhost.as_str()).map_or(0, |vhost| {
+                        vhost.sessions.subscriptions_of(client_id).take(QUICK_OBJECTS_MAX + 1).count()
+                    }),
+                };
+                count <= QUICK_OBJECTS_MAX
             }
             Command::DeleteQueueById { id } => self.is_quickly_deleted(*id),
             Command::DeleteExclusiveQueues { owner } => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::ids::{ConnectionId, Home, NodeId, QueueId, node_of};
 
+use super::mqtt_sessions::release_sessions_of;
 use super::{ExchangeEntry, Outcome, QueueEntry, Topology};
 
 impl Topology {
@@ -45,7 +46,8 @@ impl Topology {
                 vhost.remove_exchanges(None, unbound, &mut self.queues, &mut outcome);
             }
         }
-        self.remove_queues(self.queue_ids_where(is_lost), outcome)
+        let outcome = self.remove_queues(self.queue_ids_where(is_lost), outcome);
+        release_sessions_of(self, node, outcome)
     }
 
     /// Removes a node that will never return, and deletes the queues that only existed there. Internal queues of
@@ -53,7 +55,8 @@ impl Topology {
     pub(super) fn forget_node(&mut self, node: NodeId) -> Outcome {
         let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
         let outcome = self.migrate(|queues| queues.forget_predecessors(is_there));
-        self.remove_queues(self.queue_ids_where(is_there), outcome)
+        let outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
+        release_sessions_of(self, node, outcome)
     }
 
     /// Removes queues and adds that to `outcome`.

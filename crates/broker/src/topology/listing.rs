@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use amq_protocol::types::FieldTable;
 use warren_protocol::error::AmqpError;
-use warren_protocol::translation::SessionBinding;
+use warren_protocol::translation::Subscription;
 
+use super::mqtt_sessions::{self, SessionState};
 use super::{
     Destination, ExchangeEntry, MatchedObject, Outcome, QueueEntry, Row, Topology, User, VhostSettings,
     vhost_parameters, vhost_queues, without_line_breaks,
@@ -25,6 +26,32 @@ pub struct BindingEntry {
 }
 
 impl Topology {
+    #[must_use]
+    pub fn mqtt_session(&self, vhost: &str, client_id: &str) -> Option<&SessionState> {
+        self.vhosts.get(vhost)?.sessions.get(client_id)
+    }
+
+    /// Returns the subscriptions that a client would resume, each with a flag that says whether its binding exists.
+    #[must_use]
+    pub fn mqtt_subscriptions(
+        &self,
+        vhost: &str,
+        client_id: &str,
+        exchange: &str,
+    ) -> Vec<(Subscription, bool)> {
+        let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
+        let with_flag = |it: Subscription| {
+            let binding = mqtt_sessions::binding(exchange, it.queue(client_id), &it.filter, 0);
+            (it, vhost.find_binding(&binding).is_some())
+        };
+        mqtt_sessions::resumed_subscriptions(vhost, client_id, exchange).into_iter().map(with_flag).collect()
+    }
+
+    /// Returns the vhosts in which [`Command::EndMqttSessions`](super::Command::EndMqttSessions) has something to do.
+    pub fn vhosts_with_due_sessions(&self, now_ms: u64) -> impl Iterator<Item = &Arc<str>> {
+        self.vhosts.values().filter(move |vhost| vhost.sessions.has_due(now_ms)).map(|vhost| &vhost.name)
+    }
+
     #[must_use]
     pub fn queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueEntry>> {
         self.vhosts.get(vhost)?.queues.get(name)
@@ -211,6 +238,7 @@ impl Topology {
         rows.extend(self.parameters().map(parameter));
         rows.extend(self.vhost_parameters().map(vhost_parameters::row));
         rows.extend(self.default_cluster_name.clone().map(Row::DefaultClusterName));
+        rows.extend((self.last_fencing_token > 0).then_some(Row::FencingToken(self.last_fencing_token)));
         self.vhosts.values().for_each(|vhost| vhost.put_rows(&self.queues, &mut rows));
         rows.sort_by_cached_key(Row::key);
         rows
@@ -282,26 +310,6 @@ impl Topology {
             .range(super::bindings::Binding::first_to(hop)..)
             .next()
             .is_some_and(|binding| binding.destination == hop)
-    }
-
-    /// Returns the bindings of a queue from one exchange. `None` if the queue is missing.
-    #[must_use]
-    pub fn session_bindings(&self, vhost: &str, exchange: &str, queue: &str) -> Option<Vec<SessionBinding>> {
-        let vhost = self.vhosts.get(vhost)?;
-        let (source, hop) = (
-            vhost.exchanges.find(exchange),
-            vhost.destination(&Destination::Queue(queue.to_owned())).ok()?.0,
-        );
-        let all = vhost
-            .bindings
-            .range(super::bindings::Binding::first_to(hop)..)
-            .take_while(|it| it.destination == hop);
-        let found = all.filter(|it| Some(it.source) == source);
-        Some(
-            found
-                .map(|it| SessionBinding { key: it.key.to_string(), arguments: it.arguments.to_vec() })
-                .collect(),
-        )
     }
 
     /// Returns the arguments of the bindings between two objects with one key, as raw tables. `None` if an object is missing.

@@ -2,15 +2,16 @@
 //! measured values, rounded up.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_protocol::error::{AmqpError, precondition_failed};
+use warren_protocol::error::{AmqpError, Cause, precondition_failed};
 
 use crate::arguments::CHECK_QUEUE;
 use crate::exchange::ExchangeKind;
 use crate::shovel::{Component, ParameterSpec};
 
 use super::bindings::Binding;
+use super::mqtt_sessions::ENTRY_BYTES;
 use super::vhost::Vhost;
-use super::{Command, ExchangeEntry, QueueEntry, Topology};
+use super::{Command, ExchangeEntry, QueueEntry, SessionAction, Topology};
 use crate::shovel::federation::UPSTREAMS_MAX;
 
 /// Memory for an empty queue, with its state in the shard and its statistics.
@@ -34,8 +35,16 @@ pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) ->
     if let Command::PutVhostParameter { component, vhost, name, spec: Some(spec), expected: None } = command {
         return check_parameter(topology, *component, vhost, name, spec, bytes_max);
     }
-    let Some((vhost, arguments)) = declaration_of(topology, command) else { return Ok(()) };
-    if vhost.object_bytes + arguments_bytes(arguments) < bytes_max || vhost.has_object_of(command) {
+    let Some((vhost, bytes)) = addition_of(topology, command) else { return Ok(()) };
+    // Sessions need no permission, so they have a budget of their own, and cannot keep others from declaring queues.
+    if matches!(command, Command::MqttSession(it) if matches!(it.action, SessionAction::Claim(_))) {
+        return if vhost.sessions.bytes() < bytes_max {
+            Ok(())
+        } else {
+            Err(too_many_sessions(vhost, bytes_max))
+        };
+    }
+    if vhost.object_bytes + bytes < bytes_max || vhost.has_object_of(command) {
         return Ok(());
     }
     Err(precondition_failed(format!(
@@ -43,6 +52,14 @@ pub(super) fn check(topology: &Topology, command: &Command, bytes_max: usize) ->
          memory.vhost_bytes",
         vhost.name
     )))
+}
+
+fn too_many_sessions(vhost: &Vhost, bytes_max: usize) -> AmqpError {
+    let text = format!(
+        "the MQTT sessions in vhost '{}' need more than {bytes_max} bytes: wait until some expire, or raise memory.vhost_bytes",
+        vhost.name
+    );
+    precondition_failed(text).with_cause(Cause::QueueLimit)
 }
 
 /// Refuses a new or larger shovel or upstream if those of its vhost would need more than `bytes_max`.
@@ -78,19 +95,37 @@ impl Topology {
     /// creates none.
     #[must_use]
     pub fn added_bytes(&self, command: &Command) -> Option<usize> {
-        let (vhost, arguments) = declaration_of(self, command)?;
-        (!vhost.has_object_of(command)).then(|| QUEUE_BYTES + arguments_bytes(arguments))
+        let (vhost, bytes) = addition_of(self, command)?;
+        (!vhost.has_object_of(command)).then_some(QUEUE_BYTES + bytes)
     }
 }
 
-fn declaration_of<'a>(topology: &'a Topology, command: &'a Command) -> Option<(&'a Vhost, &'a FieldTable)> {
-    let (Command::DeclareQueue { vhost, arguments, passive: false, .. }
-    | Command::DeclareExchange { vhost, arguments, passive: false, .. }
-    | Command::Bind { vhost, arguments, .. }) = command
-    else {
-        return None;
-    };
-    Some((topology.vhosts.get(vhost.as_str())?, arguments))
+/// Returns the vhost of a declaration, and the part of its size that the client chooses.
+///
+/// A client of MQTT can always connect with a session that exists or ends with its connection, and resume its subscriptions. It may be the
+/// consumer that makes room.
+fn addition_of<'a>(topology: &'a Topology, command: &Command) -> Option<(&'a Vhost, usize)> {
+    match command {
+        Command::DeclareQueue { vhost, arguments, passive: false, .. }
+        | Command::DeclareExchange { vhost, arguments, passive: false, .. }
+        | Command::Bind { vhost, arguments, .. } => {
+            Some((topology.vhosts.get(vhost.as_str())?, arguments_bytes(arguments)))
+        }
+        Command::MqttSession(command) => {
+            let (vhost, id) = (topology.vhosts.get(command.vhost.as_str())?, &command.client_id);
+            let entries = match &command.action {
+                SessionAction::Claim(claim) => {
+                    usize::from(claim.expiry_s > 0 && !vhost.sessions.contains(id))
+                }
+                SessionAction::Subscribe(all) => {
+                    all.iter().filter(|it| vhost.sessions.options(id, &it.filter).is_none()).count()
+                }
+                _ => 0,
+            };
+            (entries > 0).then_some((vhost, entries * ENTRY_BYTES))
+        }
+        _ => None,
+    }
 }
 
 /// The settings of a queue contain copies of its arguments.

@@ -6,6 +6,7 @@
 //! - `vhost_queues`: queues in which vhosts keep undeliverable messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `vhost_parameters`: one kind of object each
+//! - `mqtt_sessions`: client IDs and subscriptions of MQTT, with their queues
 //! - `federation`: the links that follow from policies and upstreams
 //! - `permissions`: permissions of users in vhosts
 //! - `policies`: policies for queues and exchanges
@@ -33,6 +34,7 @@ mod homes;
 mod ineffective;
 mod listing;
 mod memory;
+mod mqtt_sessions;
 mod permissions;
 mod policies;
 mod policy_problems;
@@ -68,6 +70,9 @@ pub use group_load::ReplicaRequest;
 pub use ineffective::{IneffectiveSetting, ineffective_consumer_arguments, steps_to_examine};
 pub use listing::BindingEntry;
 pub use memory::consumer_bytes;
+pub use mqtt_sessions::{
+    Claim, Presence, SessionAction, SessionCommand, SessionState, SessionUser, taken_over,
+};
 pub use policies::MatchedObject;
 pub use queue_migration::MigrationState;
 pub use queues::{QueueEntry, RequestingNode};
@@ -102,6 +107,8 @@ pub struct Topology {
     /// Unique, and not among the parameters, because a definitions file must not give it to a second cluster.
     default_cluster_name: Option<String>,
     queues: Queues,
+    /// The token of the latest claim of an MQTT client ID.
+    last_fencing_token: u64,
     cluster_version: ClusterVersion,
     /// Vhosts with policies that are not applied to queues and exchanges yet.
     vhosts_with_new_policies: BTreeSet<Arc<str>>,
@@ -122,6 +129,7 @@ impl Topology {
             vhost_parameters: VhostParameters::default(),
             default_cluster_name: None,
             queues: Queues::new(layout),
+            last_fencing_token: 0,
             cluster_version: versions::FIRST,
             vhosts_with_new_policies: BTreeSet::new(),
             has_been_large: false,
@@ -274,9 +282,10 @@ impl Topology {
             Command::CreateRetainedQueue { vhost } => self.change_objects(&vhost, |vhost, queues| {
                 Ok(vhost.own_queues.create(QueueRole::Retained, node, queues))
             }),
-            Command::SetQueueExpiry { vhost, name, expires_ms } => {
-                self.change_objects(&vhost, |vhost, queues| vhost.set_queue_expiry(&name, expires_ms, queues))
-            }
+            Command::MqttSession(command) => mqtt_sessions::change_session(self, requesting_node, &command),
+            Command::EndMqttSessions { vhost, now_ms } => self.change_objects(&vhost, |vhost, queues| {
+                Ok(mqtt_sessions::end_due_sessions(vhost, now_ms, queues))
+            }),
             Command::DeleteExclusiveQueues { owner } => Ok(self.delete_exclusive_queues(owner)),
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),
             Command::DeleteTransientQueues { node } => Ok(self.delete_transient_queues(node)),

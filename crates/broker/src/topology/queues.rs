@@ -5,6 +5,7 @@ use std::sync::Arc;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_protocol::error::{AmqpError, precondition_failed};
 use warren_protocol::reply_code::ReplyCode;
+use warren_protocol::translation::MqttQueue;
 
 use super::errors::without_line_breaks;
 use super::group_load::GroupLoad;
@@ -109,6 +110,12 @@ impl QueueEntry {
         self.role == QueueRole::Declared && self.successor.is_none()
     }
 
+    /// Returns the subscriptions of MQTT for which the queue exists, if any.
+    #[must_use]
+    pub fn mqtt_use(&self) -> Option<MqttQueue> {
+        MqttQueue::of_name(&self.name).filter(|_| self.role == QueueRole::Declared)
+    }
+
     /// Returns where to send messages for this queue.
     #[must_use]
     pub fn target(&self) -> TargetQueue {
@@ -117,6 +124,7 @@ impl QueueEntry {
             shard: self.shard,
             durable: self.survives_restart(),
             drops_duplicates: self.settings.deduplication.is_some(),
+            is_best_effort: self.exclusive.is_some() && self.mqtt_use() == Some(MqttQueue::AtMostOnce),
         }
     }
 

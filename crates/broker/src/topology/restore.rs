@@ -13,6 +13,7 @@ use crate::role::QueueRole;
 use super::bindings::Binding;
 use super::exchanges::ExchangeEntry;
 use super::memory::exchange_bytes;
+use super::mqtt_sessions::{set_session, set_subscription};
 use super::queues::is_replicated;
 use super::vhost::Vhost;
 use super::{Command, LARGE_VHOST_BYTES, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
@@ -146,6 +147,19 @@ impl Topology {
             }
             Row::Parameter { name, value } => self.parameters.insert_mut(name, value),
             Row::DefaultClusterName(name) => self.default_cluster_name = Some(name),
+            Row::FencingToken(token) => self.last_fencing_token = token,
+            Row::MqttSession { vhost, client_id, state } => {
+                set_session(self.vhost_mut(&vhost)?, &client_id, Some(state));
+            }
+            Row::MqttSubscription { vhost, client_id, subscription } => {
+                self.mqtt_session(&vhost, &client_id).ok_or("its session is missing")?;
+                set_subscription(
+                    self.vhost_mut(&vhost)?,
+                    &client_id,
+                    &subscription.filter,
+                    Some(subscription.options),
+                );
+            }
             Row::VhostParameter { component, vhost, name, spec } => {
                 self.apply(Command::PutVhostParameter {
                     component,
@@ -276,11 +290,14 @@ fn describe(row: &Row) -> String {
         Row::Binding { source, destination, .. } => {
             format!("binding from '{source}' to '{}'", destination.name())
         }
+        Row::MqttSession { client_id, .. } => format!("the session of MQTT client '{client_id}'"),
+        Row::MqttSubscription { client_id, .. } => format!("a subscription of MQTT client '{client_id}'"),
         Row::Policy { name, .. } => format!("policy '{name}'"),
         Row::VhostSettings { .. } => "a setting".to_owned(),
         // Restoring these never fails.
         Row::ClusterVersion(_)
         | Row::DefaultClusterName(_)
+        | Row::FencingToken(_)
         | Row::Counter { .. }
         | Row::User { .. }
         | Row::Vhost { .. }

@@ -16,7 +16,9 @@ use super::bindings::Binding;
 use super::exchanges::ALTERNATE;
 use super::route::FREE_STEPS_PER_EXCHANGE;
 use super::vhost::Vhost;
-use super::{Command, Destination, ExchangeEntry, Topology, without_line_breaks};
+use super::{
+    Command, Destination, ExchangeEntry, SessionAction, SessionCommand, Topology, without_line_breaks,
+};
 use crate::arguments::text;
 use crate::exchange::{ExchangeSlot, Hop};
 
@@ -35,6 +37,9 @@ impl Topology {
     /// Returns `None` if a command leaves the worst case as it is, as most bindings do.
     #[must_use]
     pub fn routing_growth(&self, command: &Command) -> Option<RoutingGrowth<'_>> {
+        if let Command::MqttSession(command) = command {
+            return self.growth_by_session(command);
+        }
         let (Command::Bind { vhost, arguments, .. }
         | Command::DeclareExchange { vhost, arguments, passive: false, .. }) = command
         else {
@@ -71,6 +76,19 @@ impl Topology {
             }
         };
         (!vhost.has_object_of(command)).then_some(growth)
+    }
+
+    /// Counts each filter as if it were the only new one, which may be too much but never too little.
+    fn growth_by_session(&self, command: &SessionCommand) -> Option<RoutingGrowth<'_>> {
+        let SessionAction::Subscribe(subscriptions) = &command.action else { return None };
+        let vhost: &Vhost = self.vhosts.get(command.vhost.as_str())?;
+        let exchange = vhost.exchanges.find(&command.exchange)?;
+        let entry @ ExchangeEntry { matcher, bindings_from: count, .. } = vhost.exchanges.get(exchange);
+        let mut added_steps = subscriptions.iter().map(|it| matcher.steps_of_new(&it.filter.key, &[])).sum();
+        if vhost.is_bound_to_another(exchange) {
+            added_steps += steps_of(entry, count + subscriptions.len()) - steps_of(entry, *count);
+        }
+        (added_steps > 0).then_some(RoutingGrowth { vhost, exchange, added_steps, destination: None })
     }
 }
 

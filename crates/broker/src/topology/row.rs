@@ -4,6 +4,7 @@
 use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
 use warren_protocol::table;
+use warren_protocol::translation::Subscription;
 use warren_protocol::wire::put_long_str;
 
 use crate::codec::{self, DecodeError, field_table};
@@ -15,7 +16,7 @@ use crate::role::QueueRole;
 use crate::shovel::{Component, ParameterSpec};
 use crate::versions::ClusterVersion;
 
-use super::{Destination, MigrationState, UserLimits, VhostSettings};
+use super::{Destination, MigrationState, SessionState, UserLimits, VhostSettings};
 
 /// Version of a row's value and of a change.
 const VERSION: u8 = 1;
@@ -37,6 +38,9 @@ const VHOST_PARAMETER: u8 = 13;
 const DEFAULT_CLUSTER_NAME: u8 = 14;
 const HALF_QUEUE: u8 = 21;
 const VHOST_QUEUE: u8 = 22;
+const FENCING_TOKEN: u8 = 23;
+const MQTT_SESSION: u8 = 24;
+const MQTT_SUBSCRIPTION: u8 = 25;
 const CLUSTER: u8 = 64;
 
 const TO_QUEUE: u8 = 1;
@@ -117,6 +121,12 @@ pub enum Row {
     VhostQueue { vhost: String, name: String, role: QueueRole, id: QueueId, home: Option<Home> },
     /// The name that was generated for the cluster.
     DefaultClusterName(String),
+    /// The token of the latest claim of an MQTT client ID.
+    FencingToken(u64),
+    /// The session of an MQTT client.
+    MqttSession { vhost: String, client_id: String, state: SessionState },
+    /// A subscription of such a session.
+    MqttSubscription { vhost: String, client_id: String, subscription: Subscription },
 }
 
 /// The key of a row. Its bytes define the order of the rows.
@@ -178,6 +188,12 @@ impl Row {
             Self::DefaultClusterName(_) => RowKey::new(DEFAULT_CLUSTER_NAME, &[]),
             Self::HalfQueue { vhost, exchange, .. } => RowKey::new(HALF_QUEUE, &[vhost, exchange]),
             Self::VhostQueue { vhost, id, .. } => RowKey::new(VHOST_QUEUE, &[vhost, &id.0.to_string()]),
+            Self::FencingToken(_) => RowKey::new(FENCING_TOKEN, &[]),
+            Self::MqttSession { vhost, client_id, .. } => RowKey::new(MQTT_SESSION, &[vhost, client_id]),
+            Self::MqttSubscription { vhost, client_id, subscription: Subscription { filter, .. } } => {
+                let group = filter.group.as_deref().unwrap_or_default();
+                RowKey::new(MQTT_SUBSCRIPTION, &[vhost, client_id, group, &filter.key])
+            }
             Self::Cluster { key, .. } => RowKey([[CLUSTER].as_slice(), key.as_slice()].concat()),
         }
     }

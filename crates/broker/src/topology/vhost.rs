@@ -12,6 +12,7 @@ use crate::maps::{PersistentMap, PersistentSortedSet};
 use super::bindings::{Binding, BindingRequest};
 use super::errors::without_line_breaks;
 use super::exchanges::{ExchangeEntry, Exchanges};
+use super::mqtt_sessions::Sessions;
 use super::policies::Policies;
 use super::queues::Queues;
 use super::vhost_queues::VhostQueues;
@@ -85,6 +86,7 @@ pub(super) struct Vhost {
     pub(super) own_queues: VhostQueues,
     /// Sorted by destination, so that the bindings to one destination are adjacent.
     pub(super) bindings: PersistentSortedSet<Binding>,
+    pub(super) sessions: Sessions,
     pub(super) policies: Policies,
     pub(super) settings: VhostSettings,
     /// Estimated memory for the queues, the bindings and the exchanges that are not predeclared.
@@ -124,7 +126,7 @@ impl Vhost {
         out.extend(self.policies.rows(&self.name));
         out.extend(self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues)));
         out.extend(self.queues.values().filter_map(|queue| queue.row(queues)));
-        out.extend(self.own_queues.rows(queues));
+        out.extend(self.own_queues.rows(queues).chain(self.sessions.rows(&self.name)));
         out.extend(self.bindings.iter().filter_map(|binding| self.binding_row(binding, queues)));
     }
 
@@ -195,7 +197,8 @@ impl Vhost {
         deleted_queues.extend(self.queues.values().filter_map(|queue| queues.predecessor(queue).cloned()));
         deleted_queues.extend(self.exchanges.iter().flat_map(ExchangeEntry::own_queues).cloned());
         deleted_queues.extend(self.own_queues.iter().cloned());
-        changes.extend(self.own_queues.rows(queues).map(Change::delete));
+        changes
+            .extend(self.own_queues.rows(queues).chain(self.sessions.rows(&self.name)).map(Change::delete));
         deleted_queues.iter().for_each(|queue| queues.remove(queue));
         let rows = self.exchanges.iter().flat_map(|exchange| exchange.rows(&self.name, queues).rev());
         changes.extend(rows.chain(self.policies.rows(&self.name)).map(Change::delete));

@@ -176,7 +176,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use warren_node::base::connections::client_ids::Claim;
+    use warren_node::base::connections::takeover::TakeOver;
     use warren_node::base::node_requests::{AskError, decode_response};
 
     use super::*;
@@ -204,7 +204,7 @@ mod tests {
     fn the_sender_of_a_typed_request_understands_a_rejection_by_the_manager() {
         let rejection = Rejection::permanent("unknown request");
         let response = encode(&AdminResponse::Rejected(rejection.clone()));
-        assert_eq!(decode_response::<Claim>(Ok(response.into())), Err(AskError::Rejected(rejection)));
+        assert_eq!(decode_response::<TakeOver>(Ok(response.into())), Err(AskError::Rejected(rejection)));
     }
 
     #[test]

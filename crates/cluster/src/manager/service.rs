@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use warren_broker::ids::NodeId;
 use warren_node::base::mailbox::Mailbox;
-use warren_node::base::node_requests::{EncodedResponse, encode_request};
+use warren_node::base::node_requests::EncodedResponse;
 use warren_platform::task;
 
 use super::environment::Environment;
@@ -82,9 +82,7 @@ fn handle(manager: &Arc<Manager<NodeEnvironment>>, permits: &Arc<Semaphore>, inp
             task::spawn(async move { reply.send(ask_all(&manager, request).await).ok() });
         }
         ManagerInput::Link(node, state) => {
-            if state == LinkState::Up {
-                repeat_claims(manager, node);
-            } else {
+            if state != LinkState::Up {
                 manager.local.environment.fail_requests_to(node);
             }
             manager.wake();
@@ -121,26 +119,6 @@ async fn ask_all(manager: &Arc<Manager<NodeEnvironment>>, request: Bytes) -> Vec
     }
     responses.sort_by_key(|(node, _)| *node);
     responses
-}
-
-/// Sends a node the claims of MQTT client IDs that it has missed, so that it closes their old connections.
-#[expect(clippy::disallowed_methods, reason = "the task ends at the latest with the link")]
-fn repeat_claims(manager: &Arc<Manager<NodeEnvironment>>, node: NodeId) {
-    let keys = manager.local.environment.shared.connections.client_ids.missed_by(node);
-    if keys.is_empty() {
-        return;
-    }
-    let manager = Arc::clone(manager);
-    task::spawn(async move {
-        let environment = &manager.local.environment;
-        let ids = &environment.shared.connections.client_ids;
-        for claim in keys.iter().filter_map(|key| ids.missed_claim(key, node)) {
-            if environment.request(node, encode_request(&claim)).await.is_err() {
-                return;
-            }
-            ids.on_claim_answered(&claim, node);
-        }
-    });
 }
 
 #[expect(clippy::disallowed_methods, reason = "a short task for each request")]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_broker::ids::METADATA_GROUP;
-use warren_broker::topology::{Command, Outcome, QueueEntry, Topology};
+use warren_broker::topology::{Command, Outcome, QueueEntry, SessionAction, SessionCommand, Topology};
 use warren_node::base::containment::contain;
 use warren_node::base::events::members::publish_member_changes;
 use warren_node::base::events::topology::{INTERNAL_USER, has_many_deletions, publish_deletions};
@@ -249,8 +249,8 @@ impl MetadataGroup {
         let Some(answer) = step.result.take().filter(|_| entry.node_run == self.own_run) else { return };
         let outcome = step.outcomes.pop_if(|_| has_own_outcome).unwrap_or_default();
         let is_new = outcome.created;
-        if !self.complete_proposal(entry.number, answer, outcome) && is_new {
-            self.drop_ownerless_queue(&entry.command);
+        if !self.complete_proposal(entry.number, answer, outcome) {
+            self.release_for_ended_connection(&entry.command, is_new);
         }
     }
 
@@ -265,14 +265,25 @@ impl MetadataGroup {
         }
     }
 
-    /// Deletes an exclusive queue whose connection ended before the declaration was applied.
-    fn drop_ownerless_queue(&mut self, command: &MetadataCommand) {
-        let MetadataCommand::Topology(Command::DeclareQueue { exclusive: true, owner, .. }) = command else {
-            return;
+    /// Frees an exclusive queue or an MQTT client ID whose connection ended before its command was applied.
+    fn release_for_ended_connection(&mut self, command: &MetadataCommand, is_new: bool) {
+        let (connection, release) = match command {
+            MetadataCommand::Topology(Command::DeclareQueue { exclusive: true, owner, .. }) if is_new => {
+                (*owner, Command::DeleteExclusiveQueues { owner: *owner })
+            }
+            MetadataCommand::Topology(Command::MqttSession(claim))
+                if matches!(claim.action, SessionAction::Claim(_)) =>
+            {
+                let release = SessionCommand {
+                    action: SessionAction::Release { ended_ms: self.now_ms, lacks_retained: None },
+                    ..(**claim).clone()
+                };
+                (claim.connection, Command::MqttSession(Box::new(release)))
+            }
+            _ => return,
         };
-        if !self.shared.connections.links.contains_key(owner) {
-            let command = MetadataCommand::Topology(Command::DeleteExclusiveQueues { owner: *owner });
-            self.proposals.add(command, CommandReplyTo::None, true, self.now_ms);
+        if !self.shared.connections.links.contains_key(&connection) {
+            self.proposals.add(MetadataCommand::Topology(release), CommandReplyTo::None, true, self.now_ms);
         }
     }
 

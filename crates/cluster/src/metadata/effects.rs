@@ -119,6 +119,11 @@ impl Effects {
         let registry = &self.shared.connections.registry;
         outcome.deleted_vhost.iter().for_each(|vhost| registry.close_vhost_connections(vhost));
         outcome.deleted_user.iter().for_each(|user| registry.close_user_connections(user));
+        for connection in &outcome.fenced_connections {
+            if let Some(link) = self.shared.connections.links.get(connection) {
+                link.mailbox.push(ClientInput::ClaimChanged);
+            }
+        }
     }
 
     /// Starts a search for queues of this node that a policy wants to be replicated.
@@ -208,6 +213,7 @@ impl Effects {
         for user in before.users().iter().filter(|user| after.user(&user.name).is_none()) {
             self.shared.connections.registry.close_user_connections(&user.name);
         }
+        self.shared.connections.notify_all(|| ClientInput::ClaimChanged);
         // Policies may have changed.
         self.check_migrations();
     }

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 use warren_broker::ids::Home;
-use warren_broker::topology::Command;
+use warren_broker::topology::{Command, SessionAction};
 use warren_node::base::cluster::placement::check_requested_replicas;
 use warren_node::base::containment::contain;
 use warren_node::base::inputs::AppliedCommand;
@@ -43,8 +43,11 @@ impl MetadataGroup {
             // Most connections have no exclusive queues.
             drop(reply.send(Ok(AppliedCommand::default())));
         } else {
-            // Must succeed eventually, because the connection's exclusive queues have to be deleted.
-            let retries_until_applied = matches!(command, Command::DeleteExclusiveQueues { .. });
+            // Must succeed eventually, because the connection's exclusive queues and its client ID have to be freed.
+            let retries_until_applied = match &command {
+                Command::MqttSession(command) => matches!(command.action, SessionAction::Release { .. }),
+                command => matches!(command, Command::DeleteExclusiveQueues { .. }),
+            };
             let command = MetadataCommand::Topology(command);
             self.proposals.add(command, CommandReplyTo::Applied(reply), retries_until_applied, self.now_ms);
         }

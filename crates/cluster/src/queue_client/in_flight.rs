@@ -218,6 +218,17 @@ impl InFlight {
         }
     }
 
+    /// Marks the publishes that were sent to a home node, which does not recognise their repetition in a new session.
+    pub(super) fn mark_sent_publishes(&mut self) {
+        for (_, pending) in self.requests.range_mut(..self.next_unsent) {
+            if let QueueRequest::Publish { batch, source, .. } = &mut pending.request
+                && source.is_client()
+            {
+                batch.records = mark_as_duplicates(&batch.records);
+            }
+        }
+    }
+
     /// Marks all requests as unsent. Returns those that the server does not remember; they must be repeated
     /// under new numbers.
     pub(super) fn rewind(&mut self) -> Vec<PendingRequest> {

@@ -4,7 +4,9 @@
 //! blocked after a timeout, or their messages are rejected. Requests with a reply fail later, since most
 //! interruptions are short.
 //!
-//! The queues of a home node are available only there, so requests to an unreachable one fail at once.
+//! The queues of a home node are available only there, so requests to an unreachable one fail at once. Only publishes for the
+//! clean session of an MQTT client wait until the node is back or is declared down, which ends that session. A nack would make the
+//! publisher repeat its message to all other subscribers, again and again, and an ack would lose it if the node returns.
 //!
 //! Dead letters never fail. During an *outage* those for durable queues return to their shard, which stores them in the
 //! vhost's at-least-once queue until the target is back. If they waited here, their source would soon reach its limit of
@@ -25,6 +27,7 @@ use warren_node::base::refused_publishes::RefusalReason;
 use warren_node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 use warren_node::base::resources::Resources;
 use warren_node::base::resources::missing_majorities::Majority;
+use warren_protocol::translation::MqttQueue;
 
 use super::QueueClient;
 use super::consumers::{AttachedConsumer, ConsumerState};
@@ -37,6 +40,8 @@ const DEFAULT_LEADER_TIMEOUT_MS: u64 = 3000;
 const REPLY_TIMEOUT_FACTOR: u64 = 4;
 /// A home node has an outage after this time without a link. A group has one after the leader timeout.
 const NODE_OUTAGE_MS: u64 = 500;
+/// Publishes for a clean session wait at most this long. A node that others can still reach is never declared down.
+const SESSION_WAIT_MS_MAX: u64 = 15_000;
 /// Interval for checking whether the queues of waiting dead letters still exist.
 const DEAD_LETTER_CHECK_INTERVAL_MS: u64 = 1000;
 
@@ -138,8 +143,29 @@ impl QueueClient {
     /// source queues wait for the result.
     fn node_lost(&mut self) {
         self.consumers.take().for_each(AttachedConsumer::report_cancelled);
-        self.fail_all(|pending| !pending.request.has_dead_letters());
+        let failing = self
+            .in_flight
+            .numbers_where(|pending| !pending.request.has_dead_letters() && !self.awaits_node(pending));
+        for number in failing {
+            let Some(pending) = self.in_flight.take(number) else { continue };
+            pending.reply.mark_in_doubt();
+            self.fail(pending);
+        }
         self.renew_session();
+    }
+
+    /// Whether a publish for a clean session of MQTT waits for its unreachable node.
+    fn awaits_node(&self, pending: &PendingRequest) -> bool {
+        let is_clean_session =
+            |it: &Arc<QueueEntry>| it.exclusive.is_some() && it.mqtt_use() == Some(MqttQueue::AtLeastOnce);
+        pending.request.publish_count() > 0
+            && self.leader_loss.since_ms.is_some_and(|since_ms| self.now_ms < since_ms + SESSION_WAIT_MS_MAX)
+            && self.shared.topology().queue_by_id(pending.queue).is_some_and(is_clean_session)
+    }
+
+    /// Returns the size of the publishes that wait for an unreachable home node.
+    fn waiting_bytes(&self) -> usize {
+        if self.is_replicated() { 0 } else { self.in_flight.bytes() - self.in_flight.dead_letter_bytes() }
     }
 
     /// Returns when the loss of a home node becomes an outage.
@@ -157,7 +183,8 @@ impl QueueClient {
         if !self.has_outage() {
             return self.node_outage_at_ms();
         }
-        (self.in_flight.dead_letter_bytes() > 0).then_some(self.leader_loss.check_dead_letters_at_ms)
+        (self.in_flight.dead_letter_bytes() + self.waiting_bytes() > 0)
+            .then_some(self.leader_loss.check_dead_letters_at_ms)
     }
 
     /// Whether a request has dead letters that wait elsewhere during an outage. A node that has lost contact with the
@@ -177,7 +204,7 @@ impl QueueClient {
     }
 
     /// Sets dead letters aside during an outage. Also returns those whose target queue no longer belongs to the node, for
-    /// instance because the node was removed from the cluster.
+    /// instance because the node was removed from the cluster, and ends the wait of publishes for clean sessions.
     pub(super) fn check_dead_letters(&mut self) {
         if !self.has_outage() || self.dead_letter_check_at_ms().is_none_or(|at_ms| at_ms > self.now_ms) {
             return;
@@ -200,6 +227,18 @@ impl QueueClient {
         };
         let lost = self.in_flight.take_if(is_lost);
         lost.into_iter().for_each(|pending| self.fail(pending));
+        for number in
+            self.in_flight.numbers_where(|it| it.request.publish_count() > 0 && !self.awaits_node(it))
+        {
+            match self.in_flight.take(number) {
+                Some(pending) if topology.queue_by_id(pending.queue).is_none() => {
+                    let count = pending.request.publish_count();
+                    self.shared.failures.count_refused_by(RefusalReason::QueueDeleted, pending.queue, count);
+                    pending.reply.complete(true);
+                }
+                pending => pending.into_iter().for_each(|pending| self.fail(pending)),
+            }
+        }
     }
 
     /// Takes the measures that are due.
@@ -238,7 +277,11 @@ impl QueueClient {
     /// Returns whether a request must fail at once.
     pub(super) fn rejects(&self, pending: &PendingRequest) -> bool {
         match self.home {
-            QueueHome::Node(_) => !self.discovery.is_connected() && !pending.request.has_dead_letters(),
+            QueueHome::Node(_) => {
+                !self.discovery.is_connected()
+                    && !pending.request.has_dead_letters()
+                    && !self.awaits_node(pending)
+            }
             QueueHome::Group(_) => {
                 self.leader_loss.is_reply_timed_out && pending.request.has_response()
                     || self.leader_loss.rejects_publishes() && can_be_rejected(pending)
@@ -248,7 +291,7 @@ impl QueueClient {
 
     pub(super) fn rejects_messages(&self) -> bool {
         match self.home {
-            QueueHome::Node(_) => !self.discovery.is_connected(),
+            QueueHome::Node(_) => !self.discovery.is_connected() && self.waiting_bytes() <= self.bytes_max,
             QueueHome::Group(_) => self.leader_loss.rejects_publishes(),
         }
     }

@@ -262,6 +262,9 @@ impl QueueClient {
     fn renew_session(&mut self) {
         self.sender.begin_session(self.shared.next_id());
         self.in_flight.mark_sent_transfers();
+        if !self.is_replicated() {
+            self.in_flight.mark_sent_publishes();
+        }
         let mut previous = std::mem::replace(&mut self.in_flight, InFlight::new());
         previous.take_if(|_| true).into_iter().for_each(|pending| self.in_flight.push(pending));
     }

@@ -9,6 +9,7 @@ use warren_broker::ids::QueueId;
 use warren_broker::queue::{ConsumerId, SeqRange};
 use warren_broker::source::Source;
 use warren_node::base::inputs::ShardInput;
+use warren_node::base::refused_publishes::RefusalReason;
 use warren_node::base::requests::{Leadership, QueueRequest, ReplyTo};
 
 use super::QueueClient;
@@ -89,6 +90,15 @@ impl QueueClient {
         leadership: Option<Leadership>,
         reply_to: ReplyTo,
     ) {
+        // The queue has ended with its node since the message was routed. A nack would make the publisher repeat it to all others.
+        if source.is_client()
+            && !self.is_replicated()
+            && !self.discovery.is_connected()
+            && self.shared.topology().queue_by_id(queue).is_none()
+        {
+            self.shared.failures.count_refused_by(RefusalReason::QueueDeleted, queue, batch.count.into());
+            return reply_to.report_gone(queue, batch);
+        }
         // Groups store every message.
         let batch = if self.is_replicated() { batch.into_persistent() } else { batch };
         self.submit(queue, QueueRequest::Publish { batch, source, leadership }, reply_to);

@@ -28,7 +28,12 @@ async fn begin(caller: Administrator, body: Body) -> ApiResult {
     let selection = BackupSelection { vhost: field(&body, "vhost")?, queues: field(&body, "queues")? };
     let (plan, topology) = caller.control.messages().backups().begin(&selection).await.map_err(api_error)?;
     tracing::info!(caller = caller.name(), vhost = selection.vhost, backup = plan.id, "backup started");
-    Ok(reply::json(&json!({"id": plan.id, "sources": plan.sources, "definitions": export(&topology)})))
+    let mut definitions = json!(export(&topology));
+    // A backup of some queues has no federation links, and is not meant to replace the cluster. RabbitMQ's exports have this key too.
+    if selection.queues.is_none() {
+        definitions["original_cluster_name"] = json!(topology.cluster_name());
+    }
+    Ok(reply::json(&json!({"id": plan.id, "sources": plan.sources, "definitions": definitions})))
 }
 
 async fn renew(caller: Administrator, Path(id): Path<String>) -> ApiResult {

@@ -78,6 +78,10 @@ pub enum ClientInput {
     Dismiss(OutOfService),
     /// The connection must be closed with this error.
     Close(Box<AmqpError>),
+    /// Another connection of an MQTT client waits for this one to end. The flag says whether it resumes the session.
+    TakeOver(bool),
+    /// The connection may have lost its MQTT client ID.
+    ClaimChanged,
     /// Replies with the next consumer timeout, when the received input and the due timeouts are handled.
     NextDue(DueReply),
     Stopping,

@@ -1,4 +1,4 @@
-//! Requests to other nodes, such as for their statistics or for an MQTT client ID.
+//! Requests to other nodes, such as for their statistics or to close a connection.
 //!
 //! Each kind of request is a type that implements [`Request`], in the module that needs it. [`Shared::ask`]
 //! and [`Shared::ask_all`] send it, and the other node finds the code that answers it in its [`Handlers`].

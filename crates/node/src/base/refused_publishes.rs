@@ -38,11 +38,13 @@ pub enum RefusalReason {
     ReplyDropped,
     VhostFull,
     DeadLettersWaiting,
+    NotRetained,
+    WillDropped,
 }
 
 impl RefusalReason {
     /// In the order of the variants.
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 13] = [
         Self::QueueFull,
         Self::QueueUnavailable,
         Self::QueueStopped,
@@ -54,6 +56,8 @@ impl RefusalReason {
         Self::ReplyDropped,
         Self::VhostFull,
         Self::DeadLettersWaiting,
+        Self::NotRetained,
+        Self::WillDropped,
     ];
 
     /// Returns the name in logs, metrics and the HTTP API.
@@ -70,6 +74,8 @@ impl RefusalReason {
             Self::ReplyDropped => "reply_dropped",
             Self::VhostFull => "vhost_full",
             Self::DeadLettersWaiting => "dead_letters_waiting",
+            Self::NotRetained => "not_retained",
+            Self::WillDropped => "will_dropped",
         }
     }
 
@@ -98,6 +104,14 @@ impl RefusalReason {
             Self::DeadLettersWaiting => {
                 "undeliverable at-least-once messages count against the length limit of the queue: give them a target \
                  with room, or delete them (warren undeliverable list)"
+            }
+            Self::NotRetained => {
+                "a retained message does not fit, or comes from a connection that a newer one has replaced: delete \
+                 retained messages that are no longer needed, or raise the vhost's limits"
+            }
+            Self::WillDropped => {
+                "the will of an MQTT client could not be published before the client returned or its node stopped: the \
+                 log names the client and the reason"
             }
             Self::QueueDeleted | Self::NotCommitted | Self::ReplyDropped => return None,
         })

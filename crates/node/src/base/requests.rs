@@ -18,7 +18,7 @@ use warren_broker::exit::Exit;
 use warren_broker::ids::{GroupId, QueueId};
 use warren_broker::named::{self, Failure};
 use warren_broker::queue::{
-    BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, GetReply, Operation,
+    BrowsePage, BrowseRequest, BrowsedMessage, ConsumerId, ConsumerSpec, GetReply, MarkerRequest, Operation,
     OperationResult, QueueCounts, RetainedPage, SeqRange,
 };
 use warren_broker::source::Source;
@@ -99,6 +99,8 @@ pub enum QueueRequest {
     AwaitCounts(Goal),
     SetCredit(ConsumerId, Credit),
     ReadRetained(Box<RetainedQuery>),
+    /// The response waits until the change is durable.
+    Marker(Box<MarkerRequest>),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
@@ -184,6 +186,7 @@ impl QueueRequest {
                     | Self::Counts
                     | Self::MessageBytes
                     | Self::ReadRetained(_)
+                    | Self::Marker(_)
                     | Self::AwaitCounts(_)
                     | Self::Commit(_)
                     | Self::AwaitCommit(_)
@@ -289,6 +292,8 @@ pub enum QueueResponse {
     /// The queue cannot abandon the transaction, and will send its outcome. Otherwise the response is [`Self::Done`].
     Decided,
     Retained(Box<RetainedPage>),
+    /// Whether the marker was found; `None` if a newer connection has the client ID, or the queue no longer exists.
+    Marker(Option<bool>),
     /// The node stops, or cannot reach the queue. The request may have been executed.
     #[serde(skip)]
     Unavailable,

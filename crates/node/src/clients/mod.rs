@@ -40,6 +40,7 @@ pub struct Clients {
     pub slots: Arc<ConnectionSlots>,
     /// Connections with expensive routing or translating wait here, so that only about one of them for each thread is ready to run.
     busy_turns: Semaphore,
+    retained_reads: connection::RetainedReads,
 }
 
 impl Clients {
@@ -49,6 +50,7 @@ impl Clients {
             logins: Logins::new(&shared.config),
             slots: ConnectionSlots::new(shared.config.listener.connections_max),
             busy_turns: Semaphore::new(usize::from(shared.queues.layout().shards.max(1))),
+            retained_reads: connection::RetainedReads::default(),
             shared,
         }
     }

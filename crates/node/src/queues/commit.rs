@@ -28,6 +28,7 @@ use warren_broker::channel::unacked::SettledDeliveries;
 use warren_broker::debug_unreachable;
 use warren_broker::ids::{Home, QueueId, TargetQueue};
 use warren_broker::queue::{CommitPart, CommitSettlement, ForwardedPart, TransactionId};
+use warren_broker::role::QueueRole;
 use warren_broker::source::Source;
 use warren_broker::undeliverable::ObjectName;
 use warren_platform::sometimes;
@@ -129,6 +130,10 @@ struct QueuePart {
     participant: Participant,
     part: CommitPart,
     is_stream: bool,
+    /// The queue of retained messages, which is the coordinator for MQTT.
+    is_retained: bool,
+    /// The queue belongs to an MQTT session that ends with its connection, and so with its node.
+    is_clean_session: bool,
 }
 
 impl QueuePart {
@@ -205,6 +210,20 @@ fn by_queue(
             .push(settlement);
     }
     let topology = current_topology.snapshot();
+    // The end of an MQTT session deletes its queues without asking them, so they must not keep messages for other queues.
+    // That of a clean session on another node may end at any time, so it does not even decide about its own messages.
+    let is_clean_session =
+        |id| topology.queue_by_id(id).is_some_and(|it| it.exclusive.is_some() && it.mqtt_use().is_some());
+    if let Some(first) = parts.values().next().map(|(target, ..)| target.shard)
+        && parts.values().any(|(target, ..)| {
+            target.shard != first || !queues.is_local(*target) && is_clean_session(target.id)
+        })
+        && let Some(session) =
+            parts.keys().find_map(|id| topology.queue_by_id(*id).filter(|it| it.mqtt_use().is_some()))
+        && let Some(retained) = topology.vhost_queue(&session.vhost, QueueRole::Retained)
+    {
+        parts.entry(retained.id).or_insert_with(|| (retained.target(), None, CommitPart::default()));
+    }
     let locate = |(target, name, part): (TargetQueue, _, _)| {
         let entry = topology.queue_by_id(target.id);
         let remote = Some(target.shard).filter(|shard| *shard >= queues.layout().shards);
@@ -215,6 +234,8 @@ fn by_queue(
             participant: Participant { remote, is_deleted: entry.is_none() },
             part,
             is_stream,
+            is_retained: entry.is_some_and(|entry| entry.role == QueueRole::Retained),
+            is_clean_session: is_clean_session(target.id),
         }
     };
     parts.into_values().map(locate).collect()
@@ -251,6 +272,7 @@ fn check_settled_once(current_topology: &CurrentTopology, queues: &[QueuePart]) 
 ///    afterwards.
 /// 2. The queue is durable. Any other would lose the messages that it keeps in a crash.
 /// 3. The queue has jobs, so that a transaction with jobs of one participant needs no first phase.
+/// 4. The queue is that of retained messages. The marker of a publish with QoS 2 is then in the record of the decision.
 fn choose_coordinator(queues: &[QueuePart]) -> Result<Option<(Participant, TargetQueue)>, AmqpError> {
     if queues.iter().all(|queue| queue.participant == queues[0].participant) {
         return Ok(queues
@@ -268,8 +290,9 @@ fn choose_coordinator(queues: &[QueuePart]) -> Result<Option<(Participant, Targe
              are not stored together; use one transaction for each of them",
         ));
     }
-    let best = existing()
-        .max_by_key(|queue| (Some(queue.participant) == required, queue.target.durable, queue.has_jobs()));
+    let best = existing().max_by_key(|queue| {
+        (Some(queue.participant) == required, queue.target.durable, queue.has_jobs(), queue.is_retained)
+    });
     Ok(best.map(|queue| (queue.participant, queue.target)))
 }
 
@@ -320,11 +343,15 @@ impl Participants {
                     .send(queue.target, QueueRequest::ResolvePrepared { token, is_committed: false });
             }
         };
-        let preparations = self.take_preparations(
+        let mut preparations = self.take_preparations(
             participant,
             &preparing,
             TransactionId { coordinator: coordinator.id, token },
         );
+        // A subscriber whose node is lost must not fail the commit. Its messages are dropped when its queue has ended.
+        let needed: BTreeSet<_> =
+            queues.iter().filter(|it| !it.is_clean_session).map(|it| it.participant).collect();
+        preparations.0.retain(|participant, _| participant.remote.is_none() || needed.contains(participant));
         if let Err(failure) = preparations.send(shared).await {
             abort_prepared();
             return Err(failure.into_error(&shared.clock, &shared.current_topology, &shared.queues).await);

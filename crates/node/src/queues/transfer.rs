@@ -257,6 +257,14 @@ impl TaskTransfers {
         outcomes.into_iter().map(|outcome| outcome == TransferOutcome::Stored).collect()
     }
 
+    /// Sends a few messages that free space, and so must not wait until there is some. Returns whether all of them were stored
+    /// within `time_limit`.
+    pub async fn store_at_once(mut self, queues: &QueueMailboxes, time_limit: Duration) -> bool {
+        self.send_now(queues);
+        let _ = timeout(time_limit, self.wait()).await;
+        self.outcomes.iter().all(|outcome| *outcome == Some(TransferOutcome::Stored))
+    }
+
     /// Sends the messages, and returns the outcomes in the order in which they were added. `interrupted` ends the wait for
     /// capacity at once, and the wait for responses after `grace_period`.
     pub async fn outcomes(

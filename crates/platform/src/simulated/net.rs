@@ -39,6 +39,11 @@ pub fn has_unread_bytes(socket: &TcpStream) -> bool {
     !locked(&socket.end.state).incoming.is_empty()
 }
 
+pub fn is_at_end(socket: &TcpStream) -> bool {
+    let state = locked(&socket.end.state);
+    state.incoming.is_empty() && (state.is_peer_shut_down || state.is_reset)
+}
+
 pub fn try_read(socket: &mut TcpStream, into: &mut Vec<u8>) -> io::Result<usize> {
     let read = std::pin::pin!(tokio::io::AsyncReadExt::read_buf(socket, into));
     match read.poll(&mut Context::from_waker(std::task::Waker::noop())) {

@@ -26,7 +26,10 @@ mod text_headers;
 
 pub use login::Login;
 pub use methods::{Method, short};
-pub use mqtt::{MqttSession, RETAINED_TAG, RetainedQuery, SessionBinding, Will, matches_filter};
+pub use mqtt::{
+    Fence, Filter, Marker, MqttConnect, MqttOriginal, MqttQueue, OpenedSession, RETAINED_TAG, RetainedQuery,
+    Subscription, SubscriptionOptions, TopicMapping, Will, matches_filter, session_queue,
+};
 pub use output::{BrokerOutput, Delivery, OutputParser};
 pub use requests::{BindingQuery, ClientSettings, Credit, Link, LinkRole, QueueInfo, Request, Response};
 pub use text_headers::{header_text, parse_flag, put_text_header};
@@ -39,16 +42,17 @@ use super::outbound::Outbound;
 pub enum OriginalKind {
     Amqp10 = 1,
     Mqtt = 2,
-    /// Like [`Self::Mqtt`]. If a client of MQTT publishes it, it also becomes the retained message of its routing key.
-    MqttRetained = 3,
+    /// Like [`Self::Mqtt`], for a message that is retained or has a [`Marker`]. If a client of MQTT publishes it, the vhost's
+    /// queue for retained messages gets a copy, and records these.
+    MqttRecorded = 3,
 }
 
 impl OriginalKind {
-    /// Whether a message has the kind [`Self::MqttRetained`].
+    /// Whether a message has the kind [`Self::MqttRecorded`].
     #[inline]
     #[must_use]
-    pub fn is_retained(properties: &super::properties::Properties<'_>) -> bool {
-        properties.original.is_some_and(|original| original.first() == Some(&(Self::MqttRetained as u8)))
+    pub fn is_recorded(properties: &super::properties::Properties<'_>) -> bool {
+        properties.original.is_some_and(|original| original.first() == Some(&(Self::MqttRecorded as u8)))
     }
 }
 

@@ -6,21 +6,25 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{MqttSession, RetainedQuery, SessionBinding};
+use super::{Filter, Marker, MqttConnect, OpenedSession, RetainedQuery, Subscription};
 use crate::error::AmqpError;
 use crate::frame;
 use crate::outbound::Outbound;
 use crate::wire::{put_long_str, put_u16};
 
-/// The first three are sent on channel 0, the others on an open channel, which an error closes.
+/// The first four are sent on channel 0, the others on an open channel, which an error closes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Sent between `connection.tune-ok` and `connection.open`.
     Configure(ClientSettings),
     /// Adds a mistake of the client to the log and to the record of failures. Text about a message is shown only to its readers.
     Report { text: String, is_about_message: bool },
+    /// Sent before [`Self::Configure`], because the client's previous connection may have to make room for this one.
+    Connect(Box<MqttConnect>),
     /// The client of MQTT ends its connection in order, so its will must not be published.
     DiscardWill,
+    /// The client of MQTT has acknowledged the retained messages for all its subscriptions.
+    RetainedSent,
     /// Tells operators what the channel is used for.
     NameLink(Link),
     /// Sets the credit of the channel's only consumer. A consumer has credit if this has preceded its `basic.consume`.
@@ -40,15 +44,23 @@ pub enum Request {
     ReplyName,
     /// Counts a direct reply that the translator could not pass on.
     CountDroppedReply,
-    /// Closes other connections with the same client ID, and discards or resumes their session. Answered by [`Response::Session`].
-    OpenSession(Box<MqttSession>),
-    /// Replaces [`MqttSession::expiry_s`].
+    /// Claims the client ID of [`Self::Connect`], and discards or resumes its session. Answered by [`Response::Session`].
+    OpenSession,
+    /// Replaces [`MqttConnect::expiry_s`].
     SetSessionExpiry(u32),
-    /// Must precede the first retained message. Needs the permission to publish to the exchange.
-    PrepareRetained { exchange: String },
-    /// Needs the permissions for binding the queue with the filter. Answered by deliveries with the
+    /// Adds or replaces subscriptions, and creates their queues. Answered by [`Response::Subscriptions`].
+    Subscribe(Vec<Subscription>),
+    /// Answered by [`Response::Subscriptions`].
+    Unsubscribe(Vec<Filter>),
+    /// Needs the permissions for subscribing to the filter. Answered by deliveries with the
     /// [`RETAINED_TAG`](super::RETAINED_TAG), and then by [`Response::Retained`].
-    ReadRetained { exchange: String, queue: String, query: RetainedQuery },
+    ReadRetained(RetainedQuery),
+    /// Holds the next publish back until [`Self::CommitOnce`].
+    BeginOnce,
+    /// Stores the held publish in all its queues together with its marker, unless the marker exists. Its confirm follows.
+    CommitOnce(Marker),
+    /// Removes the marker with this packet ID. Answered by [`Response::MarkerRemoved`] when that is durable.
+    RemoveMarker(u16),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -67,8 +79,10 @@ pub enum Response {
     /// The arguments of each binding, as a raw table.
     Bindings(Vec<Vec<u8>>),
     ReplyName(String),
-    /// For each of [`MqttSession::queues`] that exists, its bindings from the exchange.
-    Session([Option<Vec<SessionBinding>>; 2]),
+    Session(Box<OpenedSession>),
+    /// One result for each filter of the request.
+    Subscriptions(Vec<Result<(), AmqpError>>),
+    MarkerRemoved(u16),
     /// Follows the deliveries of one page. `next` is the key at which more may follow, even if this page was empty.
     Retained {
         next: Option<String>,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use warren_broker::ids::NodeId;
-use warren_node::base::connections::client_ids::{Claim, HasMqttClient};
 use warren_node::base::connections::replies::HasReplyConsumer;
+use warren_node::base::connections::takeover::TakeOver;
 use warren_node::base::node_requests::{AskError, Handlers, Request};
 
 use super::control::shovels::RestartLink;
@@ -33,8 +33,7 @@ impl Admin {
 pub(crate) fn handlers(admin: &Arc<Admin>) -> Handlers {
     let (shared, topology) = (&admin.shared, &admin.shared.current_topology);
     let mut handlers = Handlers::default();
-    handlers.add::<Claim>(shared);
-    handlers.add::<HasMqttClient>(shared);
+    handlers.add::<TakeOver>(shared);
     handlers.add::<HasReplyConsumer>(shared);
 
     handlers.add::<CloseConnection>(admin);
@@ -87,7 +86,7 @@ mod tests {
             connections.close connections.has_reply_consumer \
             jobs.cancel jobs.continue jobs.list jobs.start \
             messages.count_undeliverable messages.operate messages.search \
-            mqtt.claim_client_id mqtt.has_client shovels.restart_link \
+            mqtt.take_over shovels.restart_link \
             statistics.connections statistics.consumers statistics.exchanges statistics.failures \
             statistics.findings statistics.histories statistics.node statistics.queues statistics.shovels \
             statistics.storage statistics.tap statistics.vhosts";

@@ -317,6 +317,10 @@ impl Node {
     /// If another process listens on one of the addresses.
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
     pub fn accept_clients(&mut self) -> Result<(), StartError> {
+        if self.sockets.iter().any(|(port, _)| port.protocol == warren_config::PortProtocol::Mqtt) {
+            let sessions = warren_cluster::maintenance::mqtt_sessions::run(Arc::clone(&self.shared));
+            self.supervise_optional("MQTT sessions", sessions);
+        }
         for (port, socket) in std::mem::take(&mut self.sockets) {
             let address = socket.address();
             let listener = socket.listen().map_err(|error| ListenError(address, port.setting, error))?;

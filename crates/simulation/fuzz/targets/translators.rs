@@ -11,7 +11,9 @@ use warren_protocol::inbound::{Inbound, Input};
 use warren_protocol::negotiation::{PROTOCOL_HEADER, server_properties};
 use warren_protocol::outbound::Outbound;
 use warren_protocol::properties::Properties;
-use warren_protocol::translation::{OutputParser, QueueInfo, Request, Response, Translator, Wires};
+use warren_protocol::translation::{
+    Fence, OpenedSession, OutputParser, QueueInfo, Request, Response, Translator, Wires,
+};
 use warren_test_support::amqp10::{self, Term};
 
 use super::network::{answer, reads};
@@ -92,7 +94,7 @@ pub(super) fn mqtt(input: &[u8]) {
         exchange: "x".to_owned(),
         prefetch: 2,
         session_expiry_s_max: 9,
-        durable_queue_type: "classic",
+        topic_mapping: Default::default(),
     }));
     match stage % 4 {
         0 => {}
@@ -224,10 +226,14 @@ impl Broker {
                     }))),
                     Request::ListBindings(_) => Response::Bindings(vec![Vec::new(), b"\x01aV".to_vec()]),
                     Request::ReplyName => Response::ReplyName("reply".to_owned()),
-                    Request::OpenSession(session) => {
-                        Response::Session([(!session.is_clean).then(Vec::new), None])
+                    Request::OpenSession => {
+                        let fence = Fence { token: 2, session: 1, expiry_s: 1 };
+                        Response::Session(Box::new(OpenedSession { fence, ..Default::default() }))
                     }
-                    Request::ReadRetained { .. } => Response::Retained { next: None },
+                    Request::Subscribe(all) => Response::Subscriptions(vec![Ok(()); all.len()]),
+                    Request::Unsubscribe(all) => Response::Subscriptions(vec![Ok(()); all.len()]),
+                    Request::RemoveMarker(packet_id) => Response::MarkerRemoved(*packet_id),
+                    Request::ReadRetained(_) => Response::Retained { next: None },
                     _ => return,
                 };
                 out.respond(channel, &response);

@@ -4,7 +4,13 @@ use super::Settlement::{Ack, Fail, Reject, Requeue};
 use super::*;
 
 fn source_of(consumer: ConsumerId) -> DeliverySource {
-    let target = TargetQueue { id: QueueId(1), shard: 0, durable: true, drops_duplicates: false };
+    let target = TargetQueue {
+        id: QueueId(1),
+        shard: 0,
+        durable: true,
+        drops_duplicates: false,
+        is_best_effort: false,
+    };
     DeliverySource { target, consumer, timeout_ms: None, is_named: false }
 }
 

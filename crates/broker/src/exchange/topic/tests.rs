@@ -16,6 +16,7 @@ fn binding(key: &str, queue: u64) -> BindingRef<'_> {
             shard: 0,
             durable: false,
             drops_duplicates: false,
+            is_best_effort: false,
         }),
     }
 }

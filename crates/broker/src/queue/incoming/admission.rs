@@ -19,7 +19,7 @@ use crate::queue::SeqRange;
 use crate::queue::core::Core;
 use crate::queue::incoming::{duplicates, producers, quota};
 use crate::queue::kinds::waiting::half_messages;
-use crate::queue::kinds::{Kind, TenantShares};
+use crate::queue::kinds::{Kind, TenantShares, retained};
 use crate::queue::store::NameHash;
 use crate::role::QueueRole;
 use crate::seq_set::SeqSet;
@@ -47,11 +47,20 @@ pub(in crate::queue) struct Claims {
     ids: Map<Id, bool>,
     half_messages: Set<NameHash>,
     numbers: Map<Box<[u8]>, SeqSet>,
+    /// See [`retained::entry_names`].
+    retained: Set<Box<[u8]>>,
 }
 
 impl Claims {
+    pub(in crate::queue) fn of_retained(message: &Message<'_>) -> Self {
+        Self { retained: retained::entry_names(message).map(Box::from).collect(), ..Self::default() }
+    }
+
     pub(in crate::queue) fn is_empty(&self) -> bool {
-        self.ids.is_empty() && self.half_messages.is_empty() && self.numbers.is_empty()
+        self.ids.is_empty()
+            && self.half_messages.is_empty()
+            && self.numbers.is_empty()
+            && self.retained.is_empty()
     }
 
     /// Whether a message of the batch repeats a claimed ID or number.
@@ -60,6 +69,8 @@ impl Claims {
             && batch::messages(&batch.records).any(|message| {
                 duplicates::id_of(core, &message).is_some_and(|id| self.ids.contains_key(&id))
                     || sequence_of(&message).is_ok_and(|(name, number)| self.has_number(name, number))
+                    || !self.retained.is_empty()
+                        && retained::entry_names(&message).any(|it| self.retained.contains(it))
                     || !self.half_messages.is_empty()
                         && NameHash::of(&message).is_some_and(|hash| self.half_messages.contains(&hash))
             })

@@ -74,7 +74,7 @@ fn admit_runs(
     effects: &mut Vec<Effect>,
 ) {
     if core.options.role == QueueRole::Retained {
-        return retained::store(core, &rest, now_ms, effects);
+        return retained::store(core, source, rest, position, now_ms, effects);
     }
     let producers_max = producers::make_room(core, source, &rest, now_ms);
     while rest.count > 0 {

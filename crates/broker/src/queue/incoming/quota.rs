@@ -57,14 +57,15 @@ pub(in crate::queue) fn replace_quota(core: &mut Core, quota: Option<QuotaStatus
 }
 
 /// Returns the size of everything that the queue stores for clients, in memory or on disk: the records of its messages
-/// in any state, those of transactions, message IDs, and the names of producers and stream consumers.
+/// in any state, those of transactions, message IDs, retained messages, and the names of producers and stream consumers.
 pub(in crate::queue) fn stored_bytes(core: &Core) -> u64 {
     let store = &core.states.store;
     let names = match store.has_tables() {
         true => store.tables().producers().count() + store.tables().offsets().len() as u64,
         false => 0,
     };
-    store.stored_bytes() + duplicates::id_bytes(core) as u64 + names * NAME_BYTES
+    let table_bytes = duplicates::id_bytes(core) + store.tables().retained().bytes();
+    store.stored_bytes() + table_bytes as u64 + names * NAME_BYTES
 }
 
 /// Returns the dead letters that have not left the queue yet.

@@ -36,7 +36,7 @@ use crate::trace::Event;
 pub(super) use keyed::TenantShares;
 pub use keyed::{GroupInfo, GroupStats, TenantInfo, TenantStats};
 use keyed::{KeyedDelivery, MessageGroups, Tenants, is_stalled};
-pub use retained::{RetainedMessage, RetainedPage};
+pub use retained::{MarkerAction, MarkerRequest, RetainedMessage, RetainedPage};
 use stream::Stream;
 pub use stream::{OffsetInfo, StreamStats};
 use waiting::FailedResolutions;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::queue::SegmentImage;
 use crate::queue::core::Core;
 use crate::queue::kinds::Kind;
 use crate::queue::transactions::commits;
+use crate::queue::{RetainedMessage, SegmentImage};
 
 /// A queue at one moment. Later commands do not change it.
 #[derive(Debug, Default)]
@@ -18,6 +18,8 @@ pub struct QueueImage {
     pub offsets: BTreeMap<String, u64>,
     /// For a stream: the offset of its next message.
     pub next_offset: u64,
+    /// The retained messages of MQTT, sorted by their keys. Some may have expired.
+    pub retained: Vec<RetainedMessage>,
     pub unfinished: Option<Unfinished>,
 }
 
@@ -40,7 +42,14 @@ pub(in crate::queue) fn image(core: &Core, kind: &Kind) -> QueueImage {
     let transfer = (core.awaits_targets() || has_claims).then_some(Unfinished::Transfer);
     let segments = store.segments().filter(|segment| segment.alive() > 0 && !tables.is_closed());
     let reached = |name: &str| kind.stream().and_then(|it| it.reached_offset(name)).unwrap_or(0);
+    let retained = tables.retained().iter_from("").map(|(key, message)| RetainedMessage {
+        key: key.clone(),
+        header: message.header.clone(),
+        body: message.body.clone(),
+        expires_at_ms: message.expires_at_ms,
+    });
     QueueImage {
+        retained: retained.collect(),
         segments: segments.map(SegmentImage::of).collect(),
         offsets: tables
             .offsets()

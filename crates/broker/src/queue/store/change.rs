@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::names::NameHash;
-use super::{CommitKey, Forward, Layout, Prepared, Retained, SeqRange, Store, StoredOffset, StoredReader};
+use super::{
+    CommitKey, Forward, Layout, Prepared, PublisherChange, Retained, SeqRange, Store, StoredOffset,
+    StoredReader,
+};
 use crate::arguments::Rate;
 use crate::batch::Batch;
 use crate::codec;
@@ -113,12 +116,15 @@ pub(crate) enum Change {
     UndoRelease(u64),
     /// Sets or deletes the retained message of a routing key.
     SetRetained(String, Option<Box<Retained>>),
-    /// Deletes the retained messages that have expired at this time.
+    /// Deletes the retained messages, and forgets the publishers, that have expired at this time.
     ExpireRetained(u64),
     /// Raises the high-water mark for deliveries in the lane of this number.
     DeliveredBelow(u64),
     /// Raises the high-water mark for due times.
     ExpiredUntil(u64),
+    /// A connection of MQTT has written to the tables. A new marker is in the record that decides the transaction of its
+    /// message, so a repetition is dropped if, and only if, the message is stored.
+    MqttPublisher(Box<PublisherChange>),
 }
 
 /// The changes of one command, which become one log record.
@@ -328,8 +334,12 @@ impl Store {
             }
             Change::Abandon(token) => self.tables_mut().abandon(*token),
             Change::UndoRelease(seq) => self.tables_mut().undo_release(*seq),
-            Change::SetRetained(key, message) => self.tables_mut().retained.set(key, message.as_deref()),
+            Change::SetRetained(key, message) => {
+                self.appended_bytes += message.as_ref().map_or(0, |it| it.bytes(key) as u64);
+                self.tables_mut().retained.set(key, message.as_deref());
+            }
             Change::ExpireRetained(at_ms) => self.tables_mut().retained.remove_expired(*at_ms),
+            Change::MqttPublisher(change) => self.tables_mut().retained.change_publisher(change),
             Change::DeliveredBelow(mark) => self.high_water_marks_mut().raise(*mark),
             Change::ExpiredUntil(at_ms) => self.high_water_marks_mut().raise_expiry(*at_ms),
         }
@@ -407,6 +417,12 @@ pub(super) fn examples() -> Vec<Change> {
         Change::UndoRelease(46),
         Change::SetRetained("a.b".to_owned(), Some(Box::new(retained))),
         Change::ExpireRetained(50),
+        Change::MqttPublisher(Box::new(PublisherChange {
+            client_id: "c".to_owned(),
+            fence: warren_protocol::translation::Fence { token: 52, session: 51, expiry_s: 53 },
+            at_ms: 54,
+            marker: Some((55, Some(56))),
+        })),
         Change::DeliveredBelow(51),
         Change::ExpiredUntil(52),
     ]

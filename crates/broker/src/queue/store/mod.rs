@@ -71,7 +71,7 @@ pub use image::SegmentImage;
 pub(super) use lanes::{Lane, Lanes, SegmentPosition, base_of, rank_of, start_of_lane};
 pub(super) use names::NameHash;
 pub(super) use producers::{Producer, Producers};
-pub(super) use retained::Retained;
+pub(super) use retained::{Publisher, PublisherChange, Retained};
 pub(super) use segment::{
     ADOPT_BYTES, LARGE_SEGMENT_BYTES, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX, Segment, StoreState, to_u32,
     to_usize,

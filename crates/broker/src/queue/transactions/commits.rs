@@ -19,8 +19,8 @@ use crate::queue::core::Core;
 use crate::queue::incoming::admission::{Claims, Verdict};
 use crate::queue::incoming::producers::TOO_MANY_PRODUCERS;
 use crate::queue::incoming::{admission, producers, publishing};
-use crate::queue::kinds::Kind;
 use crate::queue::kinds::stream::commands;
+use crate::queue::kinds::{Kind, retained};
 use crate::queue::store::{Change, Forward, LARGE_SEGMENT_BYTES, Prepared, SEGMENT_BYTES_MAX};
 use crate::queue::{Changes, CommitKey, CommitSettlement, DeathReason, Effect, TransactionId, expiry, kinds};
 use crate::role::QueueRole;
@@ -124,16 +124,19 @@ pub(in crate::queue) fn reserve(
         return Err(PartRefusal::Rule(ABANDONED.to_owned()));
     }
     let (verdicts, claims) = judge_part(core, kind, &part, now_ms)?;
+    let mut changes = Vec::new();
+    if core.options.role == QueueRole::Retained {
+        changes = judge_recorded(core, &std::mem::take(&mut part.batch), now_ms)?.0;
+    }
     if part.batch.count > 0 {
         commands::skip_restored_offsets(core, now_ms);
     }
-    let mut changes = Vec::new();
     if let Some(TransactionId { coordinator, token }) = part.prepares_for {
         let settlements = std::mem::take(&mut part).settlements;
         let prepared = Box::new(Prepared { coordinator, settlements, since_ms: now_ms });
         changes.extend((!prepared.settlements.is_empty()).then_some(Change::Prepare(token, Some(prepared))));
     } else {
-        changes = kind.settlement_changes(&part.settlements, now_ms);
+        changes.extend(kind.settlement_changes(&part.settlements, now_ms));
         add_publish_changes(core, kind, &part.batch, &verdicts, now_ms, &mut changes);
     }
     let number = core.states.store.issue_stamp();
@@ -167,6 +170,9 @@ pub(in crate::queue) fn judge_part(
     if !admission::has_checks(core, Source::Publisher) {
         return Ok(Default::default());
     }
+    if core.options.role == QueueRole::Retained {
+        return Ok((Vec::new(), judge_recorded(core, &part.batch, now_ms)?.1));
+    }
     let batch = kinds::adapt_batch(core, part.batch.clone());
     let producers_max = producers::make_room(core, Source::Publisher, &batch, now_ms);
     let finals = part.settlements.iter().filter(|settlement| settlement.is_final());
@@ -190,6 +196,17 @@ pub(in crate::queue) fn judge_part(
         return Err(PartRefusal::Rule(reason));
     }
     Ok((verdicts, gate.into_claims()))
+}
+
+/// Returns the changes for the part of the queue for retained messages. That has one publish with QoS 2, or no message if the
+/// queue only coordinates.
+fn judge_recorded(core: &mut Core, batch: &Batch, now_ms: u64) -> Result<(Vec<Change>, Claims), PartRefusal> {
+    let Some((message, _)) = batch::read(&batch.records) else { return Ok(Default::default()) };
+    let changes = retained::judge(core, Source::Publisher, &message, now_ms);
+    Ok((
+        changes.map_err(|refusal| PartRefusal::Rule(refusal.text().to_owned()))?,
+        Claims::of_retained(&message),
+    ))
 }
 
 fn add_publish_changes(

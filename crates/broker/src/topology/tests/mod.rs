@@ -7,6 +7,7 @@ mod delays;
 mod federation;
 mod homes;
 mod memory;
+mod mqtt_sessions;
 mod parameters;
 mod permissions;
 mod policies;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use warren_protocol::translation::{Filter, Subscription};
 
 use crate::codec::DecodeError;
 use crate::exchange::ExchangeKind;
@@ -40,6 +41,10 @@ impl RowStore {
 /// Describes all durable objects as text.
 fn describe_durable(topology: &Topology) -> Vec<String> {
     let mut lines: Vec<String> = topology.users().iter().map(|user| format!("{user:?}")).collect();
+    let is_of_mqtt = |row: &Row| {
+        matches!(row, Row::FencingToken(_) | Row::MqttSession { .. } | Row::MqttSubscription { .. })
+    };
+    lines.extend(topology.rows().into_iter().filter(is_of_mqtt).map(|row| format!("{row:?}")));
     for vhost in topology.vhosts() {
         lines.push(format!("vhost {vhost}"));
         let exchanges = topology.exchanges(&vhost).into_iter();
@@ -294,7 +299,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         1 => (vhost(), any::<bool>())
             .prop_map(|(vhost, is_at_least_once)| Command::CreateUndeliverableQueue { vhost, is_at_least_once }),
         1 => vhost().prop_map(|vhost| Command::CreateRetainedQueue { vhost }),
-        1 => (vhost(), any_name(), 0..3i64).prop_map(|(vhost, name, expires_ms)| Command::SetQueueExpiry { vhost, name, expires_ms }),
+        12 => mqtt_sessions::any_command(),
         1 => (0..3u64).prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
         3 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
     ]
@@ -403,7 +408,18 @@ fn the_format_is_unchanged() {
     };
     let half_queue =
         Row::HalfQueue { vhost: "/".to_owned(), exchange: "x".to_owned(), id: QueueId(7), home: None };
-    let rows = prop_oneof![9 => any_row(), 1 => Just(half_queue), 1 => Just(shovel), 1 => Just(Row::ClusterVersion(2)), 1 => Just(Row::DefaultClusterName("c".to_owned()))];
+    let (vhost, client_id) = ("/".to_owned(), "c".to_owned());
+    let state = SessionState { presence: Presence::EndsAt(8), connected_ms: 7, ..SessionState::default() };
+    let subscription = Subscription {
+        filter: Filter { group: Some("g".to_owned()), key: "k".to_owned() },
+        options: Default::default(),
+    };
+    let of_mqtt = vec![
+        Row::FencingToken(9),
+        Row::MqttSession { vhost: vhost.clone(), client_id: client_id.clone(), state },
+        Row::MqttSubscription { vhost, client_id, subscription },
+    ];
+    let rows = prop_oneof![9 => any_row(), 3 => prop::sample::select(of_mqtt), 1 => Just(half_queue), 1 => Just(shovel), 1 => Just(Row::ClusterVersion(2)), 1 => Just(Row::DefaultClusterName("c".to_owned()))];
     // The deletion contains the key of the row.
     let encode = |row: &Row| {
         let mut bytes = Vec::new();

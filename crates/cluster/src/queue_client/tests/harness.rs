@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use warren_broker::channel::outgoing::PendingConfirms;
 use warren_broker::channel::unacked::Settlement;
-use warren_broker::ids::NodeId;
+use warren_broker::ids::{NodeId, QueueId};
 use warren_broker::queue::{CommitPart, CommitSettlement, Delivery, DeliveryEntry, GetReply, SeqRange};
 use warren_broker::source::Source;
 use warren_node::base::commit::{Commit, CommitRefusal};
@@ -56,10 +56,14 @@ impl TestClient {
     }
 
     pub(super) fn publish(&self, ids: std::ops::Range<u64>) {
+        self.publish_to(QUEUE, ids);
+    }
+
+    pub(super) fn publish_to(&self, queue: QueueId, ids: std::ops::Range<u64>) {
         let ranges = vec![(ids.start, ids.end - ids.start)];
         let confirm = PendingConfirms { channel: None, ranges };
         let reply_to = ReplyTo::Publisher(Arc::clone(&self.client), confirm);
-        self.request(ShardInput::publish(QUEUE, batch(ids, true), reply_to));
+        self.request(ShardInput::publish(queue, batch(ids, true), reply_to));
     }
 
     pub(super) fn notify(&self, input: QueueClientInput) {

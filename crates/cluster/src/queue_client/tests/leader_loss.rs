@@ -122,10 +122,14 @@ fn requests_to_an_unreachable_home_node_fail_at_once() {
     test.break_link(2);
     let (reply, mut counts) = oneshot::channel();
     test.request(ShardInput::Request(QUEUE, QueueRequest::Counts, ReplyTo::Requester(reply)));
-    test.publish(2..3);
+    test.publish_to(declared(&test), 2..3);
+    test.round(0);
+    // The topology does not have this queue, as if it had ended with its node.
+    test.publish(3..4);
     test.round(0);
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
+    assert!(matches!(received.pop(), Some(ClientInput::QueueGone(_))));
     let is_rejected = |input: &ClientInput, first| matches!(input, ClientInput::Confirmed(confirm, false) if confirm.ranges[0].0 == first);
     assert!(matches!(received[0], ClientInput::ConsumerCancelled(8)));
     assert!(
@@ -280,7 +284,8 @@ fn dead_letters_stay_in_their_queue_when_too_many_wait_for_a_node() {
     test.limit_bytes(2000);
     let home = Home::Node(2);
     let shard = test.shared.queues.layout().mailbox_of(home, QUEUE);
-    let target = TargetQueue { id: QUEUE, shard, durable: true, drops_duplicates: false };
+    let target =
+        TargetQueue { id: QUEUE, shard, durable: true, drops_duplicates: false, is_best_effort: false };
     test.break_link(2);
     let mut sources = Vec::new();
     while test.shared.queues.accepts_dead_letters(target) {

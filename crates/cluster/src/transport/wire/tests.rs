@@ -25,7 +25,7 @@ use warren_node::base::requests::Goal;
 use warren_node::base::requests::{
     ConsumeError, DeleteCondition, DeleteError, Leadership, QueueRequest, QueueResponse,
 };
-use warren_protocol::translation::{Credit, RetainedQuery};
+use warren_protocol::translation::{Credit, Fence, RetainedQuery};
 
 use super::*;
 use crate::peer::{MetadataProgress, PeerMessage, SnapshotPiece};
@@ -208,6 +208,11 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         Just(QueueRequest::ReadRetained(Box::new(RetainedQuery {
             filter: "a.#".to_owned(),
             from: "a.b".to_owned()
+        }))),
+        Just(QueueRequest::Marker(Box::new(warren_broker::queue::MarkerRequest {
+            client_id: "c".to_owned(),
+            fence: Fence { token: 3, session: 2, expiry_s: 1 },
+            action: warren_broker::queue::MarkerAction::Remove(7),
         }))),
         Just(QueueRequest::Noop),
     ]

@@ -15,14 +15,14 @@ use super::source::Source;
 use crate::http::{ApiError, ApiResult, Body, Caller, reply};
 
 /// Default and maximum number of messages in a response.
-const COUNT: u64 = 50;
-const COUNT_MAX: u64 = 10_000;
+pub(super) const COUNT: u64 = 50;
+pub(super) const COUNT_MAX: u64 = 10_000;
 /// Default time limit of a search.
 const TIMEOUT_MS: u64 = 5000;
 /// Default limit for the returned part of a body.
 const TRUNCATE_BYTES: u64 = 50_000;
 /// Maximum size of all returned headers and bodies. Clients continue with `next`.
-const RESULT_BYTES_MAX: usize = 4 << 20;
+pub(super) const RESULT_BYTES_MAX: usize = 4 << 20;
 
 /// The parameters of a search. Browsing has them in the query.
 #[derive(Debug, Default, Deserialize)]
@@ -181,7 +181,7 @@ async fn show(source: &Source, search: MessageSearch, encoding: Encoding) -> Api
 fn show_in(source: MessageSource, message: &FoundMessage, encoding: Encoding, now_ms: u64) -> Value {
     let mut shown = show_one(message, encoding);
     match source {
-        MessageSource::Queue => {}
+        MessageSource::Queue | MessageSource::Retained => {}
         MessageSource::Undeliverable | MessageSource::AtLeastOnce => {
             // The time to live starts when the message arrives in a queue.
             shown["expires_ms"] = Value::Null;

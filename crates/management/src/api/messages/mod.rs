@@ -7,6 +7,7 @@
 //! - `jobs`: delete, move, copy, redrive, release
 //! - `operations`: offsets, groups, tenants, producers, and waiting messages by their ID
 //! - `undeliverable`: the routes for undeliverable messages, and their groups
+//! - `retained`: the retained messages of MQTT
 //! - `source`: the queue or exchange in the path
 
 mod browse;
@@ -14,6 +15,7 @@ mod jobs;
 mod operations;
 mod payload;
 mod publish_get;
+mod retained;
 mod routing;
 mod source;
 mod undeliverable;
@@ -50,6 +52,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues/{vhost}/{name}/get", post(publish_get::get))
         .route("/api/queues/{vhost}/{name}/messages/redrive", post(jobs::redrive))
         .route("/api/messages/search", post(browse::search_vhost))
+        .route("/api/retained/{vhost}", get(retained::list).delete(retained::delete))
         .route("/api/jobs", get(jobs::list))
         .route("/api/jobs/{id}", get(jobs::show).delete(jobs::cancel))
 }

@@ -1,16 +1,16 @@
 //! The open connections of clients, as far as other tasks must find them.
 //!
-//! - `client_ids`: the IDs of MQTT clients
 //! - `registry`: connections by vhost and user, with their limits
 //! - `replies`: direct reply-to
 //! - `service`: whether clients should use this node
 //! - `slots`: the maximum number of connections of a listener
+//! - `takeover`: ends the previous connection of an MQTT client ID, or its waiting will
 
-pub mod client_ids;
 pub mod registry;
 pub mod replies;
 pub mod service;
 pub mod slots;
+pub mod takeover;
 
 use std::sync::Arc;
 
@@ -29,7 +29,8 @@ pub struct Connections {
     pub registry: ConnectionRegistry,
     /// Channels that wait for direct replies.
     pub replies: Replies,
-    pub client_ids: Arc<client_ids::ClientIds>,
+    pub wills: Arc<takeover::Wills>,
+    pub stalls: takeover::Stalls,
     pub drain: service::Drain,
     removed: Signal,
 }
@@ -45,7 +46,7 @@ impl Connections {
     /// Waits until no connection is left, and the wills of MQTT clients are published.
     pub async fn all_ended(&self) {
         self.removed.until(|| self.links.is_empty()).await;
-        self.client_ids.all_released().await;
+        self.wills.all_ended().await;
     }
 
     pub fn notify_all(&self, input: impl Fn() -> ClientInput) {

@@ -3,7 +3,10 @@
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_broker::policy::{PolicyScope, PolicySpec};
 use warren_broker::shovel;
-use warren_broker::topology::{BindingEntry, Command, Outcome, QueueEntry, UserLimits, VhostLimits};
+use warren_broker::topology::{
+    BindingEntry, Command, Destination, Outcome, QueueEntry, SessionAction, SessionCommand, UserLimits,
+    VhostLimits,
+};
 use warren_platform::task;
 use warren_protocol::json::value_from_json;
 
@@ -96,14 +99,9 @@ fn command_events(command: Command, outcome: &Outcome) -> Vec<NamedEvent> {
             vec![("exchange.created", object_fields(&name, &vhost, fields))]
         }
         Command::DeclareQueue { vhost, name, durable, exclusive, auto_delete, arguments, .. } if is_new => {
-            let fields = [
-                ("durable", AMQPValue::Boolean(durable)),
-                ("auto_delete", AMQPValue::Boolean(auto_delete)),
-                ("exclusive", AMQPValue::Boolean(exclusive)),
-                ("arguments", AMQPValue::FieldTable(arguments)),
-            ];
-            vec![("queue.created", object_fields(&name, &vhost, fields))]
+            vec![queue_created(&name, &vhost, [durable, auto_delete, exclusive], arguments)]
         }
+        Command::MqttSession(command) => subscription_events(&command, outcome),
         Command::PauseQueue { vhost, name, paused } if !outcome.changed_queues.is_empty() => {
             let event = if paused { "queue.paused" } else { "queue.resumed" };
             vec![(event, object_fields(&name, &vhost, []))]
@@ -114,6 +112,38 @@ fn command_events(command: Command, outcome: &Outcome) -> Vec<NamedEvent> {
         }
         _ => Vec::new(),
     }
+}
+
+fn queue_created(name: &str, vhost: &str, flags: [bool; 3], arguments: FieldTable) -> NamedEvent {
+    let flags = ["durable", "auto_delete", "exclusive"].into_iter().zip(flags.map(AMQPValue::Boolean));
+    (
+        "queue.created",
+        object_fields(name, vhost, flags.chain([("arguments", AMQPValue::FieldTable(arguments))])),
+    )
+}
+
+fn subscription_events(command: &SessionCommand, outcome: &Outcome) -> Vec<NamedEvent> {
+    let SessionAction::Subscribe(subscriptions) = &command.action else { return Vec::new() };
+    let queues = outcome.new_queues.iter().map(|it| {
+        queue_created(
+            &it.name,
+            &it.vhost,
+            [it.durable, it.auto_delete, it.exclusive.is_some()],
+            it.arguments.clone(),
+        )
+    });
+    let bindings = subscriptions.iter().filter(|_| outcome.created).map(|it| {
+        let (source, destination) =
+            (command.exchange.as_str().into(), Destination::Queue(it.queue(&command.client_id)));
+        let entry = BindingEntry {
+            source,
+            destination,
+            routing_key: it.filter.key.clone(),
+            arguments: FieldTable::default(),
+        };
+        ("binding.created", binding_fields(&command.vhost, &entry))
+    });
+    queues.chain(bindings).collect()
 }
 
 /// Returns events for the queues whose effective policy has changed.

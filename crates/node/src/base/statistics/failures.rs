@@ -85,6 +85,7 @@ reasons! {
     DelayIgnored "delay_ignored" "publish to an exchange of the type x-delayed-message",
     RejectedAgain "rejected_again"
         "let the consumer read the count in the header x-death, and set the message aside after some attempts",
+    TakenOver "taken_over" "if two devices use this MQTT client ID, give each one an ID of its own",
 }
 
 impl FailureReason {

@@ -14,6 +14,11 @@ pub enum ClientProtocol {
 impl ClientProtocol {
     pub const ALL: [Self; 5] = [Self::Amqp091, Self::Amqp10, Self::Stomp, Self::Mqtt311, Self::Mqtt50];
 
+    #[must_use]
+    pub fn is_mqtt(self) -> bool {
+        matches!(self, Self::Mqtt311 | Self::Mqtt50)
+    }
+
     /// Returns the name that RabbitMQ shows for a connection. A negotiated version may follow it.
     #[must_use]
     pub fn name(self) -> &'static str {

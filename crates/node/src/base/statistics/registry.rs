@@ -452,6 +452,10 @@ impl Statistics {
     }
 
     pub(crate) fn note_habit(&self, habit: Habit, connection: &ConnectionRecord, now_ms: u64) {
+        // A device that sleeps between its readings must connect for each one, and a fleet may share its user and its address.
+        if connection.protocol.is_mqtt() {
+            return;
+        }
         let (vhost, user) = (connection.vhost.clone(), connection.user.clone());
         let habit = ClientHabit { habit, vhost, user, host: connection.peer.ip() };
         lock(&self.habits).note(habit, client_name(&connection.client_properties), now_ms);

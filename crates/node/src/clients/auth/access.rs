@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_broker::arguments::describe_object;
 use warren_broker::exchange::ExchangeKind;
-use warren_broker::rights::{DEFAULT_EXCHANGE, Permission, Right, TopicPermission, VhostRights};
+use warren_broker::rights::{DEFAULT_EXCHANGE, MqttClient, Permission, Right, TopicPermission, VhostRights};
 use warren_broker::topology::Topology;
 use warren_protocol::error::{AmqpError, Cause};
 use warren_protocol::reply_code::ReplyCode;
@@ -15,8 +15,8 @@ use super::identity::{Identity, Token};
 #[derive(Clone, Debug)]
 pub struct VhostAccess {
     source: AccessSource,
-    /// See [`Identity::client_id`].
-    client_id: Option<Arc<str>>,
+    /// See [`Identity::mqtt`].
+    mqtt: Option<Arc<MqttClient>>,
 }
 
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ impl VhostAccess {
             let rights = topology.user(&identity.name).and_then(|user| user.permissions_in(vhost));
             rights.map_or(AccessSource::Nothing, |rights| AccessSource::Rights(Arc::clone(rights)))
         };
-        Self { source, client_id: identity.client_id.clone() }
+        Self { source, mqtt: identity.mqtt.clone() }
     }
 
     pub fn may_access_vhost(&self) -> bool {
@@ -128,9 +128,7 @@ impl VhostAccess {
     fn allows_key(&self, right: Right, exchange: &str, key: &str) -> bool {
         match &self.source {
             AccessSource::Nothing => true,
-            AccessSource::Rights(rights) => {
-                rights.allows_key(right, exchange, key, self.client_id.as_deref())
-            }
+            AccessSource::Rights(rights) => rights.allows_key(right, exchange, key, self.mqtt.as_deref()),
             AccessSource::Token(token, vhost) => token.scopes.allows_key(vhost, right, exchange, key),
         }
     }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use warren_broker::rights::Scopes;
+use warren_broker::rights::{MqttClient, Scopes};
 use warren_broker::topology::{Topology, User};
+use warren_protocol::translation::TopicMapping;
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,8 +15,8 @@ pub struct Identity {
     pub tags: Vec<String>,
     /// Present if the user logged in with a token. Its scopes then replace the user's permissions.
     pub token: Option<Arc<Token>>,
-    /// The ID of a client of MQTT, which topic permissions can name.
-    pub(crate) client_id: Option<Arc<str>>,
+    /// Present for a client of MQTT, whose ID topic permissions can name.
+    pub(crate) mqtt: Option<Arc<MqttClient>>,
 }
 
 /// A validated access token.
@@ -31,7 +32,7 @@ pub struct Token {
 impl Identity {
     /// Creates an identity without tags.
     pub fn named(name: &str) -> Self {
-        Self { name: name.into(), tags: Vec::new(), token: None, client_id: None }
+        Self { name: name.into(), tags: Vec::new(), token: None, mqtt: None }
     }
 
     pub fn of(user: &User) -> Self {
@@ -39,8 +40,15 @@ impl Identity {
             name: Arc::clone(&user.name),
             tags: user.tag_list().map(str::to_owned).collect(),
             token: None,
-            client_id: None,
+            mqtt: None,
         }
+    }
+
+    /// Returns this user with the topic permissions that it has over MQTT. There is no client ID, so `{client_id}` stands
+    /// for itself.
+    #[must_use]
+    pub fn for_mqtt_topics(&self, mapping: TopicMapping) -> Self {
+        Self { mqtt: Some(Arc::new(MqttClient { id: "{client_id}".to_owned(), mapping })), ..self.clone() }
     }
 
     /// Creates an identity that has all permissions in all vhosts, and may publish with any `user_id`.
@@ -48,12 +56,7 @@ impl Identity {
         let all = ["configure:*/*", "write:*/*/*", "read:*/*/*", "tag:impersonator"];
         let scopes = Scopes::new(all.into_iter(), "");
         let token = Token { scopes, expires_ms: u64::MAX, is_unrestricted: true };
-        Self {
-            name: name.into(),
-            tags: token.scopes.tags.clone(),
-            token: Some(Arc::new(token)),
-            client_id: None,
-        }
+        Self { name: name.into(), tags: token.scopes.tags.clone(), token: Some(Arc::new(token)), mqtt: None }
     }
 
     /// Creates the identity of requests through the control socket: an administrator with all permissions. It is
@@ -125,7 +128,7 @@ impl Requester {
             name: self.name.as_str().into(),
             tags: self.tags.clone(),
             token: self.scopes.clone().map(token),
-            client_id: None,
+            mqtt: None,
         }
     }
 }

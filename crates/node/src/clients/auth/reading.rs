@@ -159,7 +159,7 @@ mod tests {
         let scopes = Scopes::new(scopes.split(' '), "");
         let tags = scopes.tags.clone();
         let token = Token { scopes, expires_ms: u64::MAX, is_unrestricted: false };
-        Identity { name: "ann".into(), tags, token: Some(Arc::new(token)), client_id: None }
+        Identity { name: "ann".into(), tags, token: Some(Arc::new(token)), mqtt: None }
     }
 
     #[test]

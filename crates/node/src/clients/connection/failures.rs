@@ -82,6 +82,7 @@ impl Session {
 
 fn failure_of(error: &AmqpError, method: MethodId) -> Failure {
     let reason = match (error.code, error.cause) {
+        (_, Cause::TakenOver) => FailureReason::TakenOver,
         (ReplyCode::ConnectionForced, _) => FailureReason::ClosedByBroker,
         _ if !error.blames_client() => FailureReason::Unavailable,
         _ if method == CONNECTION_OPEN => FailureReason::ConnectionRefused,

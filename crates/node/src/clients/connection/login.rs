@@ -212,7 +212,7 @@ impl Session {
         self.connection.is_running() && !endpoint.is_shovel && !is_served
     }
 
-    fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {
+    pub(super) fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {
         let (topology, identity) = (self.context.shared.topology(), self.context.access.identity());
         let user = &identity.name;
         let missing = || {

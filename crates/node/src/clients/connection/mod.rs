@@ -66,6 +66,7 @@ mod timers;
 mod translation;
 mod upkeep;
 
+pub(super) use mqtt::RetainedReads;
 pub use publisher::check_properties;
 
 use std::future::poll_fn;

@@ -120,14 +120,17 @@ impl Session {
         debug_assert_eq!(self.publisher.transaction_bytes(), 0, "transactions end with their channels");
         self.report_counters();
         self.context.unregister_connection();
-        let Context { shared, link, access, .. } = &self.context;
+        let Context { shared, link, .. } = &self.context;
         let exclusive_queues = shared.topology().exclusive_queues(link.id);
         shared.wait_for_dead_letters(&exclusive_queues).await;
-        // Exclusive queues are deleted even if the reply cannot arrive any more.
-        let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
         if self.mqtt.is_some() {
+            // The next connection of the device may need this one's place under the limits.
+            shared.connections.registry.unregister(link.id);
             Box::pin(self.end_mqtt_session()).await;
         }
+        let Context { shared, link, access, .. } = &self.context;
+        // Exclusive queues are deleted even if the reply cannot arrive any more.
+        let _ = shared.apply(access.user(), Command::DeleteExclusiveQueues { owner: link.id }).await;
         self.context.shared.connections.remove(self.context.link.id);
     }
 
@@ -192,8 +195,10 @@ impl Drop for Session {
         }
         self.context.send_settled();
         let Context { shared, link, .. } = &self.context;
-        let command = Command::DeleteExclusiveQueues { owner: link.id };
-        shared.metadata.push(MetadataInput::Apply(Box::new(command), oneshot::channel().0));
+        let release = self.mqtt.as_ref().and_then(|mqtt| mqtt.release_command(&self.context));
+        for command in [Command::DeleteExclusiveQueues { owner: link.id }].into_iter().chain(release) {
+            shared.metadata.push(MetadataInput::Apply(Box::new(command), oneshot::channel().0));
+        }
         shared.connections.remove(link.id);
     }
 }

@@ -11,6 +11,7 @@ use warren_protocol::reply_code::ReplyCode;
 use warren_protocol::translation::Request;
 
 use super::session::Session;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::retry_deadline::{OUTDATED, RETRY_DEADLINE_MS, RetryDeadline};
 use crate::clients::auth::ObjectKind;
 
@@ -71,16 +72,25 @@ impl Session {
 
     /// Handles a publish or a settlement while this node may not be up to date. If it is not, a publish waits when its
     /// exchange or the permission for it is missing, because they may have been declared through another node.
+    ///
+    /// A publish of MQTT always waits. A newer connection may have its client ID by now. Besides, an unverified publish gets a nack
+    /// after any declaration, such as a subscription, and the device would repeat it to all subscribers.
     pub(super) async fn handle_unverified(&mut self, input: Input<'_>) {
         let (number, cause) = (input.channel(), input.method_id());
         let mut outdated = None;
-        if self.lacks_exchange(&input) {
+        let is_mqtt_publish = self.mqtt.is_some() && input.publish().is_some();
+        if is_mqtt_publish || self.lacks_exchange(&input) {
             self.publisher.send_pending(&mut self.context);
             outdated = self.context.shared.catch_up().await.err();
             self.refresh_time();
             self.publisher.begin_turn(&self.context);
         }
-        if let Err(error) = self.handle_fast_path(input) {
+        if is_mqtt_publish && (outdated.is_some() || self.close_if_fenced()) {
+            self.context.count_refused(RefusalReason::ChannelClosed, 1);
+            if let Some(error) = self.forced_close.take().map(|error| *error).or(outdated) {
+                Box::pin(self.force_close(&error)).await;
+            }
+        } else if let Err(error) = self.handle_fast_path(input) {
             self.close_with_error(number, &outdated.unwrap_or(error), cause).await;
         }
     }

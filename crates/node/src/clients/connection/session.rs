@@ -46,7 +46,7 @@ pub(super) struct Session {
     pub(super) slot: Option<Arc<ConnectionSlot>>,
     /// Migrated queues whose consumers must move to the successor.
     pub(super) migrated_queues: Vec<QueueId>,
-    pub(super) mqtt: Option<Box<super::mqtt::OpenSession>>,
+    pub(super) mqtt: Option<Box<super::mqtt::MqttState>>,
     /// The connection has or had a direct-reply consumer.
     pub(super) has_reply_consumer: bool,
     /// The next turn includes the [upkeep](super::upkeep), whatever the time.
@@ -59,7 +59,7 @@ pub(super) struct Session {
     inputs: Vec<ClientInput>,
     pub(super) close_reason: Option<CloseReason>,
     /// Set when the broker or an operator requests that the connection is closed.
-    forced_close: Option<Box<AmqpError>>,
+    pub(super) forced_close: Option<Box<AmqpError>>,
     /// Time in which the machine was suspended, as of the last timeout.
     suspended_ms: u64,
 }
@@ -446,6 +446,8 @@ impl Session {
                     self.block.await_group(&mut self.context, &self.connection, mailbox);
                 }
                 ClientInput::Close(error) => self.forced_close = Some(error),
+                ClientInput::TakeOver(resumes) => self.note_successor(resumes),
+                ClientInput::ClaimChanged => _ = self.close_if_fenced(),
                 ClientInput::Dismiss(reason) if self.must_leave(reason) => {
                     self.forced_close = Some(Box::new(reason.error()));
                 }

@@ -147,6 +147,7 @@ impl Socket {
                 let mut ready = pin!(socket.ready(Interest::READABLE));
                 let poll = poll_fn(|cx| Poll::Ready(ready.as_mut().poll(cx))).await;
                 matches!(poll, Poll::Ready(Ok(ready)) if ready.is_read_closed())
+                    || warren_platform::net::is_at_end(socket)
             }
             Self::Buffered(stream) => {
                 poll_fn(|cx| {

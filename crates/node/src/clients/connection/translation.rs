@@ -6,6 +6,7 @@ use warren_broker::arguments::queue_argument_from_text;
 use warren_broker::batch;
 use warren_broker::channel::consumers::ChannelConsumer;
 use warren_broker::channel::unacked::Settlement;
+use warren_broker::debug_unreachable;
 use warren_broker::ids::Home;
 use warren_broker::queue::{ConsumerId, Delivery, DeliveryEntry};
 use warren_broker::topology::{Destination, QueueEntry, RouteError};
@@ -20,6 +21,7 @@ use super::context::{Context, queue_not_found};
 use super::declare::generate_name;
 use super::direct_reply::is_reply_name;
 use super::driver::Driver;
+use super::mqtt::{self, MqttState};
 use super::publisher::route_error;
 use super::session::Session;
 use super::{Client, Socket};
@@ -78,22 +80,17 @@ impl Client {
                     self.session.close_reason = Some("the system returns no random numbers".into());
                     return true;
                 };
-                let warren_config::Mqtt {
-                    vhost,
-                    exchange,
-                    prefetch,
-                    session_expiry_s_max,
-                    durable_queue_type,
-                } = shared.config.protocols.mqtt.clone();
+                let config = &shared.config.protocols.mqtt;
                 let settings = warren_mqtt::Settings {
                     limits,
                     spare_client_id,
-                    vhost,
-                    exchange,
-                    prefetch,
-                    session_expiry_s_max,
-                    durable_queue_type,
+                    vhost: config.vhost.clone(),
+                    exchange: config.exchange.clone(),
+                    prefetch: config.prefetch,
+                    session_expiry_s_max: config.session_expiry_s_max,
+                    topic_mapping: config.topic_mapping,
                 };
+                self.session.mqtt = Some(Box::new(MqttState::new(shared)));
                 (ClientProtocol::Mqtt311, Box::new(warren_mqtt::Connection::new(settings)))
             }
         };
@@ -155,14 +152,23 @@ impl Session {
             }
             Request::ListBindings(query) => response = Some(context.list_bindings(query)?),
             Request::CountDroppedReply => context.count_refused(RefusalReason::ReplyDropped, 1),
-            Request::OpenSession(session) => {
-                response = Some(Box::pin(self.open_mqtt_session(session)).await?);
+            Request::Connect(_) | Request::OpenSession => {
+                debug_unreachable!("`on_connect_request` handles these");
             }
             Request::DiscardWill => self.discard_will(),
+            Request::RetainedSent => self.note_retained_sent(),
             Request::SetSessionExpiry(expiry_s) => Box::pin(self.set_session_expiry(*expiry_s)).await?,
-            Request::PrepareRetained { exchange } => context.prepare_retained(exchange).await?,
-            Request::ReadRetained { exchange, queue, query } => {
-                response = Some(context.read_retained(number, exchange, queue, query).await?);
+            Request::Subscribe(subscriptions) => {
+                response = Some(Box::pin(self.subscribe(subscriptions)).await?);
+            }
+            Request::Unsubscribe(filters) => response = Some(Box::pin(self.unsubscribe(filters)).await?),
+            Request::ReadRetained(query) => {
+                response = Some(Box::pin(mqtt::read_retained(self, number, query)).await?);
+            }
+            Request::BeginOnce => context.channel(number)?.transaction = Some(Box::default()),
+            Request::CommitOnce(marker) => Box::pin(mqtt::commit_once(self, number, *marker)).await?,
+            Request::RemoveMarker(packet_id) => {
+                response = Some(Box::pin(mqtt::remove_marker(self, *packet_id)).await?);
             }
             Request::ReplyName => {
                 response = context

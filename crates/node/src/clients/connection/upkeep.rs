@@ -17,9 +17,11 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use warren_broker::channel::unacked::Settlement;
 use warren_protocol::connection::CloseReason;
 use warren_protocol::error::{AmqpError, MethodId};
 use warren_protocol::inbound::{InboundError, Input};
+use warren_protocol::translation::Request;
 
 use super::driver::Driver;
 use super::session::Session;
@@ -71,6 +73,7 @@ impl Client {
             || session.block.is_affected()
             || session.publisher.has_unverified()
             || session.ack_timeouts.has_request()
+            || session.has_successor()
             || session.budget.is_used()
             || !self.usage().is_empty()
     }
@@ -105,6 +108,12 @@ impl Client {
         while let Some(deferred) = self.deferred.take() {
             match *deferred {
                 Deferred::Input(Input::Preamble(header)) if self.detect_protocol(&header) => {}
+                // These two look at the socket.
+                Deferred::Input(Input::Request { channel, request })
+                    if matches!(*request, Request::Connect(_) | Request::OpenSession) =>
+                {
+                    Box::pin(super::mqtt::on_connect_request(self, channel, *request)).await;
+                }
                 Deferred::Input(input) => {
                     if let Some(frame_max) = self.session.handle_owned(input).await {
                         self.inbound.set_frame_max(frame_max);
@@ -194,6 +203,16 @@ impl Client {
     /// At the end of a turn: does all that is due, and plans the next upkeep.
     async fn do_due_work(&mut self) -> Next {
         self.session.needs_upkeep = true;
+        // A device may reconnect right after its `DISCONNECT`, which must be read first, because it discards the will.
+        if self.session.has_successor()
+            && !self.has_unread_input()
+            && !poll_fn(|cx| {
+                Poll::Ready(self.session.may_read() && self.socket.poll_read_ready(cx).is_ready())
+            })
+            .await
+        {
+            self.session.give_way_to_successor();
+        }
         self.session.close_if_forced(&mut self.socket).await;
         self.session.close_if_token_expired().await;
         self.continue_commit().await;
@@ -229,6 +248,10 @@ impl Client {
             self.is_stop_sent = true;
             // The node waits only for connections that are not released, and this one still has output.
             self.session.close_connection(&shutdown_error(), (0, 0)).await;
+            // A device reconnects as soon as it learns of the stop, so its will must be published before.
+            if self.session.mqtt.is_some() {
+                self.session.release(Settlement::Withdraw).await;
+            }
             return Next::Turn;
         }
         // Some of the steps above handle the mailbox while they wait.

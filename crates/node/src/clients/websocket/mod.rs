@@ -29,6 +29,8 @@ use crate::base::statistics::{Failure, FailureReason, FailureRecorder};
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// The path at which RabbitMQ's plugins accept WebSockets.
 const PATH: &str = "/ws";
+/// Clients of MQTT use one of the others by default.
+const MQTT_PATHS: [&str; 3] = [PATH, "/mqtt", "/"];
 /// Limits for the request. It comes before the login, but browsers add all cookies of the host.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 100;
@@ -53,7 +55,8 @@ pub(super) async fn accept(
             return None;
         }
     }
-    match respond(&request, subprotocols) {
+    let paths = if endpoint.port == PortProtocol::Mqtt { &MQTT_PATHS[..] } else { &[PATH] };
+    match respond(&request, paths, subprotocols) {
         Ok((response, may_be_foreign_page)) => {
             stream.write_all(response.as_bytes()).await.ok()?;
             stream.flush().await.ok()?;
@@ -74,13 +77,13 @@ pub(super) async fn accept(
 }
 
 /// Returns the response that accepts a request, and whether that may come from a page of another host.
-fn respond(bytes: &[u8], subprotocols: &[&str]) -> Result<(String, bool), StatusCode> {
+fn respond(bytes: &[u8], paths: &[&str], subprotocols: &[&str]) -> Result<(String, bool), StatusCode> {
     let mut lines = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut lines);
     if request.parse(bytes) != Ok(httparse::Status::Complete(bytes.len())) {
         return Err(StatusCode::BAD_REQUEST);
     }
-    if request.path.and_then(|path| path.split('?').next()) != Some(PATH) {
+    if !request.path.and_then(|path| path.split('?').next()).is_some_and(|path| paths.contains(&path)) {
         return Err(StatusCode::NOT_FOUND);
     }
     let header =

@@ -244,6 +244,12 @@ impl Shard {
                 let page = self.core.slots.get(&id).map(|slot| slot.queue.read_retained(&query, now_ms));
                 QueueResponse::Retained(Box::new(page.unwrap_or_default()))
             }
+            QueueRequest::Marker(request) => {
+                let found = self.run_on_queue(id, None, now_ms, |queue, effects| {
+                    queue.handle_marker(&request, now_ms, effects)
+                });
+                return self.core.log.respond_when_synced(reply_to, QueueResponse::Marker(found.flatten()));
+            }
             QueueRequest::Operator(request) => {
                 return self.execute_for_operator(id, *request, reply_to, now_ms);
             }

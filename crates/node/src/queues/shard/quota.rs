@@ -8,6 +8,7 @@ use warren_broker::arguments::Overflow;
 use warren_broker::debug_unreachable;
 use warren_broker::ids::QueueId;
 use warren_broker::queue::{Queue, QuotaStatus, Usage};
+use warren_broker::role::QueueRole;
 use warren_broker::source::{Source, Storage};
 
 use super::Slot;
@@ -109,6 +110,16 @@ pub(super) fn of_queue(
     let slot = core.slots.get(&id).filter(|slot| slot.takes_commands())?;
     let quota = &slot.usage.quota;
     let room_bytes = match source.rules().storage {
+        Storage::New if slot.entry.role == QueueRole::Retained => {
+            // Retained messages cannot be spilled, so the vhost's share of the memory limits them too.
+            quota
+                .room_bytes()
+                .min((core.shared.vhost_bytes_max() as u64).saturating_sub(slot.queue.stored_bytes()))
+        }
+        // A subscriber with QoS 0 that does not read may have only as much as it leaves free for the other queues.
+        Storage::New if quota.limit_bytes().is_some() && slot.entry.target().is_best_effort => {
+            quota.room_bytes().saturating_sub(slot.usage.charged_bytes)
+        }
         Storage::New => quota.room_bytes(),
         Storage::Stored => u64::MAX,
         Storage::Copied | Storage::Moved | Storage::Admitted => return None,
@@ -133,7 +144,9 @@ pub(super) fn count_rejected(core: &Core, id: QueueId, count: u64, has_no_room: 
     let own = || quota.waiting(Some(&entry.name));
     let rejects = entry.settings.overflow != Overflow::DropHead;
     let has_waiting = slot.limits_dead_letters() && (has_no_room || rejects && own().messages > 0);
-    let reason = if has_no_room && (quota.room_bytes() == 0 || !has_waiting) {
+    let reason = if entry.role == QueueRole::Retained {
+        RefusalReason::NotRetained
+    } else if has_no_room && (quota.room_bytes() == 0 || !has_waiting) {
         RefusalReason::VhostFull
     } else if has_waiting {
         RefusalReason::DeadLettersWaiting

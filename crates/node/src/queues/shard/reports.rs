@@ -119,14 +119,6 @@ impl Slot {
                 );
                 emit("transaction.in_doubt", vec![("transaction_id", text(&transaction))]);
             }
-            Notice::NotRetained(routing_key) => {
-                tracing::warn!(
-                    vhost,
-                    routing_key,
-                    "a message of MQTT is delivered but not retained, because it is too large or its vhost retains too much: \
-                     delete unused topics with empty retained messages"
-                );
-            }
             Notice::FailedResolutions(total) => {
                 tracing::warn!(
                     vhost,

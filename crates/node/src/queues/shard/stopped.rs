@@ -48,9 +48,10 @@ impl Slot {
     ) -> Option<(QueueRequest, ReplyTo)> {
         let response = match &request {
             QueueRequest::Consume(_) => QueueResponse::Consume(Err(ConsumeError::Stopped)),
-            QueueRequest::Get { .. } | QueueRequest::Purge | QueueRequest::ReadRetained(_) => {
-                QueueResponse::Stopped
-            }
+            QueueRequest::Get { .. }
+            | QueueRequest::Purge
+            | QueueRequest::ReadRetained(_)
+            | QueueRequest::Marker(_) => QueueResponse::Stopped,
             // Only a deletion without conditions may discard the messages.
             QueueRequest::Delete(condition) if condition.if_unused => {
                 QueueResponse::Delete(Err(DeleteError::InUse))

@@ -25,6 +25,7 @@ use warren_broker::topology::{Command, QueueEntry};
 use warren_broker::undeliverable::{ObjectName, Reason, SourceKind, Undeliverable};
 use warren_config::Config;
 use warren_protocol::properties::Properties;
+use warren_protocol::translation::MqttQueue;
 
 use super::Slot;
 use super::blockers::{Blocker, Blockers};
@@ -32,6 +33,7 @@ use super::transfer_routing::routing_keys;
 use crate::base::clock::Clock;
 use crate::base::current_topology::CurrentTopology;
 use crate::base::inputs::MetadataInput;
+use crate::base::refused_publishes::RefusalReason;
 use crate::base::resources::Resources;
 use crate::base::resources::quotas::charged_queue;
 use crate::base::shared::Shared;
@@ -209,6 +211,11 @@ impl UndeliverableMessages {
             debug_unreachable!("a missing copy is a valid record");
             return ticket.target_done();
         };
+        // An MQTT session that has ended wants no messages, and devices would fill the queue all day.
+        if reason == Reason::TargetDeleted && MqttQueue::of_name(&target_name.name).is_some() {
+            shared.failures.count_refused(RefusalReason::QueueDeleted, &vhost, None, 1);
+            return ticket.target_done();
+        }
         let is_kept = is_at_least_once || shared.live_config.load().undeliverable.is_kept;
         shared.statistics.count_undeliverable(1, u64::from(!is_kept));
         let named = || ReportedSource {

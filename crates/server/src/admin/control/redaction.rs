@@ -114,6 +114,8 @@ impl Control {
             | FindingKind::IneffectiveSetting
             | FindingKind::ConnectionPerMessage
             | FindingKind::UnexaminedVhost
+            | FindingKind::SharedClientId
+            | FindingKind::SleepingDevices
             | FindingKind::DeclarationPerMessage => true,
         };
         if !may_read {

@@ -22,9 +22,13 @@ const SPAN_MS_MIN: u64 = 10_000;
 /// It has ended after this many of its usual gaps, but not before `QUIET_MS_MIN`.
 const QUIET_GAPS: u64 = 3;
 const QUIET_MS_MIN: u64 = 20_000;
+/// A device that loses its network also takes over its own old connection. Two devices with one client ID do that to each other
+/// as fast as they reconnect, so only this many takeovers with at most this average gap are a finding.
+const TAKEOVERS_MIN: u64 = 10;
+const TAKEOVER_GAP_MS_MAX: u64 = 20_000;
 
 pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, report: &mut Report) {
-    for (entry, episode) in by_user(&survey.failures) {
+    for (entry, episode) in by_user(survey.failures.iter().filter(|it| !is_falling_asleep(it, topology))) {
         let FailureEntry { client, failure, .. } = entry;
         let Some((kind, event)) =
             meaning(failure).filter(|_| recurs(failure.reason, &episode, survey.now_ms))
@@ -43,7 +47,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
             None => (object_type, vhost, name),
         };
         let reason = failure.reason.name();
-        let topic = format!("{reason} {} {name}", failure.detail);
+        let topic = format!("{reason} {} {}", failure.detail, contested_id(entry).unwrap_or(name));
         report.add_or_note(!may_be_intended(entry, topology, budgets), kind, object, &topic, || Advice {
             summary: format!("{} {event}.", subject(client)),
             evidence: format!(
@@ -61,6 +65,19 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
     }
 }
 
+/// Whether a device with a persistent MQTT session has gone without `DISCONNECT`, as many do before they sleep.
+fn is_falling_asleep(FailureEntry { client, failure, .. }: &FailureEntry, topology: &Topology) -> bool {
+    matches!(failure.reason, FailureReason::ConnectionLost | FailureReason::MissedHeartbeats)
+        && client.vhost.as_ref().zip(client.name.as_ref()).is_some_and(|(vhost, id)| {
+            topology.mqtt_session(vhost, id).is_some_and(|session| session.fence.expiry_s > 0)
+        })
+}
+
+/// Returns the MQTT client ID of a connection that was taken over.
+fn contested_id(FailureEntry { client, failure, .. }: &FailureEntry) -> Option<&str> {
+    client.name.as_deref().filter(|_| failure.reason == FailureReason::TakenOver)
+}
+
 /// Returns the text of a failure for a finding. Only [`FindingKind::InvalidMessages`] is redacted for each reader, so other
 /// texts end before their first quotation. The finding's command shows them whole to users with read permission.
 fn text_of(Failure { reason, text, .. }: &Failure) -> String {
@@ -72,13 +89,13 @@ fn text_of(Failure { reason, text, .. }: &Failure) -> String {
 }
 
 /// Sums up the entries that differ only in the client's host and name, because a container that restarts gets new ones each
-/// time. Returns the latest entry of each sum, in the order of the record.
-fn by_user(entries: &[FailureEntry]) -> Vec<(&FailureEntry, Episode)> {
+/// time. Takeovers are counted for each client ID. Returns the latest entry of each sum, in the order of the record.
+fn by_user<'a>(entries: impl Iterator<Item = &'a FailureEntry>) -> Vec<(&'a FailureEntry, Episode)> {
     let (mut positions, mut sums) = (BTreeMap::new(), Vec::<(&FailureEntry, Episode)>::new());
     for entry @ FailureEntry { client, failure, episode, .. } in entries {
         let host = client.host.filter(|_| client.user.is_none());
         let key = (failure.reason, &failure.detail, &failure.object, &client.vhost, &client.user, host);
-        let at = *positions.entry(key).or_insert(sums.len());
+        let at = *positions.entry((key, contested_id(entry))).or_insert(sums.len());
         let Some((latest, sum)) = sums.get_mut(at) else {
             sums.push((entry, *episode));
             continue;
@@ -92,9 +109,13 @@ fn by_user(entries: &[FailureEntry]) -> Vec<(&FailureEntry, Episode)> {
 }
 
 fn recurs(reason: FailureReason, episode: &Episode, now_ms: u64) -> bool {
-    // Each timeout may take minutes.
-    let count_min = if reason.is_timeout() { 2 } else { COUNT_MIN };
     let span_ms = episode.last_ms.saturating_sub(episode.since_ms);
+    let count_min = match reason {
+        FailureReason::TakenOver => TAKEOVERS_MIN.max(span_ms / TAKEOVER_GAP_MS_MAX),
+        // Each timeout may take minutes.
+        _ if reason.is_timeout() => 2,
+        _ => COUNT_MIN,
+    };
     episode.count >= count_min
         && span_ms >= SPAN_MS_MIN
         && !episode.is_over(QUIET_MS_MIN.max(QUIET_GAPS * span_ms / (episode.count - 1)), now_ms)
@@ -125,6 +146,10 @@ fn meaning(failure: &Failure) -> Option<(FindingKind, &'static str)> {
         }
         DelayIgnored => (FindingKind::IgnoredDelay, "sets x-delay, but its messages are not delayed"),
         RejectedAgain => (FindingKind::RetryCycle, "rejects the same messages after each retry"),
+        TakenOver => (
+            FindingKind::SharedClientId,
+            "shares its MQTT client ID with another device, and they disconnect each other",
+        ),
         PublishRefused | Unavailable | ClosedByBroker => return None,
     })
 }

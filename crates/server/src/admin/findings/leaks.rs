@@ -44,7 +44,8 @@ pub(super) fn survey(
     is_sample_due: bool,
 ) -> Hoards {
     let (mut hoards, topology, now_ms) = (Hoards::new(), current_topology.snapshot(), clock.now_unix_ms());
-    for client in statistics.connection_records() {
+    // Each connection of MQTT is a device of its own, which may be idle for hours.
+    for client in statistics.connection_records().into_iter().filter(|client| !client.protocol.is_mqtt()) {
         let queues = topology.exclusive_queue_count(client.id) as u64;
         let counts = client.with_stats(|stats| {
             let sum = |of: &dyn Fn(&ChannelStats) -> u64| stats.channels.iter().map(of).sum::<u64>();

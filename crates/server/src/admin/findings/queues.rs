@@ -1,6 +1,6 @@
 //! Findings about queues that do not drain. A queue gets the finding for the cause, not also one for its backlog.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use warren_broker::advised_command::AdvisedCommand;
 use warren_broker::arguments::Overflow;
@@ -10,10 +10,10 @@ use warren_broker::topology::{QueueEntry, Topology};
 use warren_node::base::statistics::queues::UnconsumedQueue;
 use warren_node::base::statistics::{FailureEntry, FailureObject, FailureReason, ResourceStats};
 
-use super::FindingKind;
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
 use super::waiting::{MIGRATION_REMEDY, NO_CONSUMERS_REMEDY};
+use super::{FindingKind, ObjectType};
 
 /// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
 const HELD_MS_MIN: u64 = 30_000;
@@ -62,7 +62,12 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     let mut explained = BTreeSet::new();
     for surveyed in &survey.queues {
         let SurveyedQueue { entry, stats, .. } = surveyed;
-        if entry.settings.is_stream() || entry.role.serves_exchange() || stats.head.is_delay_queue {
+        let is_asleep = entry.mqtt_use().is_some() && stats.consumers.count == 0;
+        if entry.settings.is_stream()
+            || entry.role.serves_exchange()
+            || stats.head.is_delay_queue
+            || is_asleep
+        {
             continue;
         }
         let is_stalled =
@@ -90,18 +95,59 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     // A queue that was deleted and declared again has no past, but the record knows that it had a consumer.
     let cancellations: Vec<_> =
         survey.failures.iter().filter(|it| it.failure.reason == FailureReason::ConsumerCancelled).collect();
+    let mut sleeping = BTreeMap::<&str, SleepingDevices>::new();
     for backlog in survey.unconsumed.iter().filter(|backlog| !explained.contains(&backlog.id)) {
         let Some(entry) = topology.queue_by_id(backlog.id).filter(|entry| !is_shoveled(entry)) else {
             continue;
         };
         let at = survey.queues.binary_search_by_key(&backlog.id.0, |surveyed| surveyed.stats.id);
         let surveyed = at.ok().map(|at| &survey.queues[at]);
+        if entry.mqtt_use().is_some() {
+            let devices = sleeping.entry(&entry.vhost).or_default();
+            (devices.count, devices.waiting) = (devices.count + 1, devices.waiting + backlog.waiting);
+            devices.fill_disk |= surveyed.is_some_and(|surveyed| fills_disk(survey, surveyed));
+            continue;
+        }
         // A queue that has never had a consumer may have none on purpose: it keeps failed messages, or the latest value.
         let needs_action = backlog.had_consumer
             || cancellations.iter().any(|it| is_about(it, entry))
             || surveyed.is_some_and(|surveyed| fills_disk(survey, surveyed));
         let advice = || no_consumers(survey, entry, backlog, surveyed);
         report.add_or_note(needs_action, FindingKind::NoConsumers, queue(entry), "", advice);
+    }
+    for (vhost, devices) in sleeping {
+        let object = (ObjectType::Vhost, Some(vhost), vhost);
+        report.add_or_note(devices.fill_disk, FindingKind::SleepingDevices, object, "", || {
+            devices.advice(survey)
+        });
+    }
+}
+
+/// The MQTT sessions of a vhost that have messages but no connection. There may be thousands, so they share one finding.
+#[derive(Default)]
+struct SleepingDevices {
+    count: u64,
+    waiting: u64,
+    fill_disk: bool,
+}
+
+impl SleepingDevices {
+    fn advice(&self, survey: &Survey) -> Advice {
+        Advice {
+            summary: "Messages wait for MQTT devices that are not connected.".to_owned(),
+            evidence: format!(
+                "Waiting{}: {} in {}.{}",
+                if survey.cluster.is_some() { " in the queues that one of the nodes leads" } else { "" },
+                messages(self.waiting),
+                count(self.count, "session"),
+                if self.fill_disk { " One session grows so fast that it will fill the disk within an hour." } else { "" }
+            ),
+            remedy: "This is normal for devices that sleep. To limit what waits for them, set a policy with max-length-bytes \
+                     for the queues of their sessions."
+                .to_owned(),
+            command: AdvisedCommand::ListQueuesByBytes.line(),
+            since_ms: None,
+        }
     }
 }
 

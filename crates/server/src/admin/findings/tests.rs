@@ -3,12 +3,16 @@
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warren_broker::ids::{MailboxLayout, QueueId};
 use warren_broker::policy::{PolicyScope, PolicySpec};
-use warren_broker::topology::Command;
+use warren_broker::topology::{Claim, Command, SessionAction, SessionCommand};
 use warren_cluster::manager::cluster_status::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
-use warren_node::base::statistics::StoppedPart;
+use warren_node::base::statistics::episodes::Episode;
+use warren_node::base::statistics::queues::UnconsumedQueue;
+use warren_node::base::statistics::{FailingClient, Failure, FailureEntry, FailureReason, StoppedPart};
 use warren_node::base::tls::ExpiringCertificate;
 
 use super::*;
+
+const NOW_MS: u64 = 10_000_000;
 
 fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> Vec<Finding> {
     examine_survey(
@@ -121,4 +125,54 @@ fn a_migration_is_reported_until_it_is_complete_although_its_queue_is_empty() {
         diagnose(&Survey::default(), &topology).iter().any(|it| it.kind == FindingKind::SlowMigration)
     });
     assert_eq!(is_reported, [false, false, false, true, false]);
+}
+
+/// Returns the record of a device whose failure has happened `count` times, `gap_ms` apart, until `NOW_MS`.
+fn device_failure(id: &str, reason: FailureReason, count: u64, gap_ms: u64) -> FailureEntry {
+    let (vhost, user, name) = (Some("/".to_owned()), Some("fleet".to_owned()), Some(id.to_owned()));
+    let episode = Episode { since_ms: NOW_MS - (count - 1) * gap_ms, last_ms: NOW_MS, count };
+    let (client, failure) = (FailingClient { vhost, user, host: None, name }, Failure::new(reason, ""));
+    FailureEntry { client, failure, count, first_ms: episode.since_ms, last_ms: NOW_MS, episode }
+}
+
+#[test]
+fn only_frequent_takeovers_of_one_client_id_mean_that_devices_share_it() {
+    let takeovers = |id: &str, count, gap_ms| device_failure(id, FailureReason::TakenOver, count, gap_ms);
+    let mut failures: Vec<_> = (0..20).map(|id| takeovers(&id.to_string(), 3, 10_000)).collect();
+    failures.extend([takeovers("roaming", 50, 60_000), takeovers("gateway", 10, 2000)]);
+    let survey = Survey { now_ms: NOW_MS, failures, ..Survey::default() };
+    let findings = diagnose(&survey, &Topology::new(MailboxLayout::single_node(1)));
+    assert_eq!(Vec::from_iter(findings.iter().map(|it| it.kind)), [FindingKind::SharedClientId]);
+    assert!(findings[0].summary.contains("'gateway' shares its MQTT client ID"));
+}
+
+#[test]
+fn sleeping_devices_are_one_note() {
+    let (mut topology, mut survey) =
+        (Topology::new(MailboxLayout::single_node(1)), Survey { now_ms: NOW_MS, ..Survey::default() });
+    topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
+    for number in 0..300 {
+        let action = SessionAction::Claim(Claim { expiry_s: 60, ..Claim::default() });
+        let (vhost, client_id, exchange) = ("/".to_owned(), number.to_string(), String::new());
+        let claim = SessionCommand { vhost, client_id, connection: 1, exchange, action };
+        topology.apply(Command::MqttSession(Box::new(claim))).unwrap();
+        let name = format!("mqtt-subscription-{number}qos1");
+        topology.apply(Command::declare_queue("/", &name, true)).unwrap();
+        let id = topology.queue("/", &name).unwrap().id;
+        survey.unconsumed.push(UnconsumedQueue {
+            id,
+            waiting: 2,
+            ready_bytes: 9,
+            oldest_ms: None,
+            had_consumer: true,
+        });
+        let reason = [FailureReason::ConnectionLost, FailureReason::MissedHeartbeats][number % 2];
+        survey.failures.push(device_failure(&number.to_string(), reason, 5, 60_000));
+    }
+    let findings = diagnose(&survey, &topology);
+    let found = findings.iter().map(|it| (it.kind, it.severity, &*it.evidence));
+    assert_eq!(
+        Vec::from_iter(found),
+        [(FindingKind::SleepingDevices, Severity::Note, "Waiting: 600 messages in 300 sessions.")]
+    );
 }

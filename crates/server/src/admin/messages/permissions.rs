@@ -16,7 +16,9 @@ impl QueueName {
         match self.source {
             MessageSource::Queue => Place::Queue(&self.queue),
             MessageSource::Delayed | MessageSource::Transactions => Place::Exchange(&self.queue, None),
-            MessageSource::Undeliverable | MessageSource::AtLeastOnce => Place::Anywhere,
+            MessageSource::Undeliverable | MessageSource::AtLeastOnce | MessageSource::Retained => {
+                Place::Anywhere
+            }
         }
     }
 }
@@ -46,7 +48,7 @@ impl<'a> Permissions<'a> {
     /// from one message to the next, and [`super::selection::Selection`] checks each of them.
     pub(super) fn check_source(&self, name: &QueueName) -> Result<(), ControlError> {
         match name.source {
-            MessageSource::Queue => {
+            MessageSource::Queue | MessageSource::Retained => {
                 let reader = Reader::operator(self.identity);
                 reader.check(self.topology, &name.vhost, name.place()).map_err(|error| control_error(&error))
             }

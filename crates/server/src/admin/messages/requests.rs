@@ -13,7 +13,7 @@ use super::found_message::FoundMessage;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct QueueName {
     pub vhost: String,
-    /// The name of the queue or exchange; empty for undeliverable messages.
+    /// The name of the queue or exchange; empty for undeliverable and retained messages.
     pub queue: String,
     #[serde(default)]
     pub source: MessageSource,
@@ -32,12 +32,20 @@ pub enum MessageSource {
     Undeliverable,
     /// The undeliverable dead letters of a vhost that are retried automatically.
     AtLeastOnce,
+    /// The retained messages of MQTT in a vhost.
+    Retained,
 }
 
 impl MessageSource {
     #[must_use]
     pub fn is_undeliverable(self) -> bool {
         matches!(self, Self::Undeliverable | Self::AtLeastOnce)
+    }
+
+    /// Whether the broker creates this source by itself, so that an empty one is of no interest.
+    #[must_use]
+    pub fn belongs_to_vhost(self) -> bool {
+        self.is_undeliverable() || self == Self::Retained
     }
 }
 
@@ -75,6 +83,10 @@ impl QueueName {
                 let purpose = if is_limited { QueueRole::Undeliverable } else { QueueRole::AtLeastOnce };
                 let entry = topology.vhost_queue(vhost, purpose).cloned();
                 return entry.ok_or_else(|| format!("no undeliverable messages in vhost '{vhost}'"));
+            }
+            MessageSource::Retained => {
+                let entry = topology.vhost_queue(vhost, QueueRole::Retained).cloned();
+                return entry.ok_or_else(|| format!("no retained messages in vhost '{vhost}'"));
             }
         };
         entry.cloned().ok_or_else(|| format!("no {kind} '{name}' in vhost '{vhost}'"))

@@ -93,7 +93,7 @@ impl StoredQueue {
         result
     }
 
-    fn finish_command(&mut self, effects: Vec<Effect>) {
+    pub(super) fn finish_command(&mut self, effects: Vec<Effect>) {
         assert!(
             disk::records(effects.get(1..).unwrap_or_default()).next().is_none(),
             "one record must come first"

@@ -444,6 +444,8 @@ impl RemoteSession {
                 | ClientInput::CommitArrived(_)
                 | ClientInput::Close(_)
                 | ClientInput::QueueMigrated(_)
+                | ClientInput::TakeOver(_)
+                | ClientInput::ClaimChanged
                 | ClientInput::Stopping => {}
             }
         }

@@ -9,6 +9,7 @@ import { button, card, definitionList, heading, loading, rangePicker, tag } from
 import { messageRates, queuedMessages, traffic } from '../parts/charts.js';
 import { limitTable } from '../parts/limits.js';
 import { permissionTable, topicPermissionTable } from '../parts/permissions.js';
+import { retainedMessages } from '../parts/retained.js';
 import { attempt } from '../parts/toast.js';
 import { deleteVhost, vhostState } from './vhosts.js';
 
@@ -16,11 +17,13 @@ export function open(page) {
     const { name } = page;
     const endpoint = path('vhosts', name);
     const isAdministrator = may('administrator');
+    const retained = retainedMessages(page, name);
     let vhost = null;
     let rights = null;
 
     async function load(signal) {
         vhost = await get(endpoint, historyOf('lengths', 'msg_rates', 'data_rates'), { signal });
+        await retained.load(signal);
         if (!isAdministrator) return;
         const paths = [`${endpoint}/permissions`, `${endpoint}/topic-permissions`, path('vhost-limits', name)].map((one) =>
             get(one, undefined, { signal }),
@@ -98,6 +101,7 @@ export function open(page) {
             topicPermissionTable({ permissions: rights.topics, vhost: name, users: rights.users, changed: page.reload }),
             limitTable({ kind: 'vhost-limits', name, limits: rights.limits, changed: page.reload }),
         ],
+        retained.view(),
     ];
 
     return { title: name, load, view };

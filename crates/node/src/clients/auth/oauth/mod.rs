@@ -57,7 +57,7 @@ impl Oauth {
         let scopes = Scopes::new(self.scopes(&claims).iter().map(String::as_str), &self.config.scope_prefix);
         let expires_ms = expires_ms + self.config.leeway_s * 1000;
         Ok(Identity {
-            client_id: None,
+            mqtt: None,
             name: name.unwrap_or(UNKNOWN_USER).into(),
             tags: scopes.tags.clone(),
             token: Some(Arc::new(Token { scopes, expires_ms, is_unrestricted: false })),

@@ -1,251 +1,206 @@
 //! The parts of MQTT that a translator cannot do, because they concern other connections or outlast its own.
 //!
-//! This file has sessions and retained messages; `will` has wills.
+//! This file has the session of a connection, which is stored in the topology, and its subscriptions.
+//!
+//! - `claim`: takes a client ID from its previous connection
+//! - `will`: publishes the will at the end of a connection
+//! - `exactly_once`: stores a publish with QoS 2 together with its marker
+//! - `retained`: reads retained messages
 
+mod claim;
+mod exactly_once;
+mod retained;
 mod will;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use warren_broker::arguments::describe_object;
-use warren_broker::queue::RetainedMessage;
 use warren_broker::role::QueueRole;
-use warren_broker::topology::{Command, Destination, QueueEntry};
+use warren_broker::topology::{
+    Command, Presence, QueueEntry, SessionAction, SessionCommand, SessionState, taken_over,
+};
 use warren_protocol::error::AmqpError;
 use warren_protocol::reply_code::ReplyCode;
-use warren_protocol::translation::{MqttSession, RETAINED_TAG, Response, RetainedQuery};
+use warren_protocol::translation::{Fence, Filter, MqttConnect, Response, Subscription};
 
+pub(super) use self::claim::on_connect_request;
+pub(super) use self::exactly_once::{commit_once, remove_marker};
+pub(in crate::clients) use self::retained::RetainedReads;
+pub(super) use self::retained::read_retained;
 use super::context::Context;
 use super::session::Session;
-use crate::base::connections::client_ids::{Claim, HeldId, Usage, Verdict};
-use crate::base::events::topology::publish_deletions;
-use crate::base::inputs::DeleteQueue;
-use crate::base::node_requests::AskError;
-use crate::base::requests::{DeleteCondition, QueueRequest, QueueResponse};
 use crate::base::retry_deadline::OUTDATED;
-use crate::clients::auth::{Identity, ObjectKind};
+use crate::base::shared::Shared;
+use crate::clients::auth::{ObjectKind, Place};
 
-/// A connection that finds its client ID busy waits up to this much longer, so that two of them do not keep meeting.
-const JITTER_MS: u64 = 16;
+/// What the node knows about a connection of MQTT. Times are steady milliseconds.
+#[derive(Default)]
+pub(super) struct MqttState {
+    connect: MqttConnect,
+    /// The earliest time at which the first bytes may have arrived.
+    earliest_ms: u64,
+    /// A claim of the client ID was proposed, and may have taken effect.
+    has_proposed: bool,
+    /// Present once the claim has succeeded.
+    fence: Option<Fence>,
+    /// Present if a newer connection waits for the client ID: whether it resumes the session.
+    successor_resumes: Option<bool>,
+    /// The subscriptions for which the client may still lack retained messages.
+    unsent_retained: usize,
+}
 
-/// The `x-expires` of a durable queue whose session ends with its connection. All other sessions have whole seconds.
-///
-/// Such a queue expires, or the next connection deletes it. Its own connection must not do that: on a node that was paused or cut
-/// off, it may end long after another one has begun a session with the same names, and would delete acknowledged messages.
-const ENDING_EXPIRES_MS: i64 = 999;
+impl MqttState {
+    pub(super) fn new(shared: &Shared) -> Self {
+        let earliest_ms = shared.connections.stalls.earliest_arrival_ms(shared.clock.steady_ms());
+        Self { earliest_ms, ..Self::default() }
+    }
 
-/// The session of a connected client.
-pub(super) struct OpenSession {
-    session: MqttSession,
-    id: HeldId,
+    fn command(&self, context: &Context, action: SessionAction) -> Command {
+        Command::MqttSession(Box::new(SessionCommand {
+            vhost: self.connect.vhost.clone(),
+            client_id: self.connect.client_id.clone(),
+            connection: context.link.id,
+            exchange: context.mqtt_exchange().to_owned(),
+            action,
+        }))
+    }
+
+    /// Returns the command that gives the client ID back, if the connection may have it.
+    pub(super) fn release_command(&self, context: &Context) -> Option<Command> {
+        // A connection that has not got as far as its session leaves that as it is.
+        let lacks_retained = self.fence.map(|_| self.unsent_retained > 0);
+        let action = SessionAction::Release { ended_ms: context.shared.clock.now_ms(), lacks_retained };
+        self.has_proposed.then(|| self.command(context, action))
+    }
+
+    /// Returns the session of the client ID, whichever connection holds it.
+    fn stored_session(&self, shared: &Shared) -> Option<SessionState> {
+        shared.topology().mqtt_session(&self.connect.vhost, &self.connect.client_id).cloned()
+    }
 }
 
 impl Session {
-    /// Has no lasting effect on the connection unless it succeeds, so it can be repeated after a temporary error.
-    pub(super) async fn open_mqtt_session(&mut self, session: &MqttSession) -> Result<Response, AmqpError> {
-        let context = &mut self.context;
-        let identity = Identity {
-            client_id: Some(session.client_id.as_str().into()),
-            ..context.access.identity().clone()
-        };
-        context.access.log_in(identity, context.access.mechanism());
-        if !context.shared.is_up_to_date(context.now_ms) {
-            return Err(AmqpError::temporary(OUTDATED));
-        }
-        context.check_session(session)?;
-        if session.will.as_ref().is_some_and(will::is_retained) {
-            context.prepare_retained(&session.exchange).await?;
-        }
-        let id = context.claim_client_id(session).await?;
-        // The previous connection may have declared a queue just before its end.
-        context.check_session(session)?;
-        for queue in context.session_queues(session) {
-            if is_discarded(session, &queue) {
-                context.delete_session_queue(&queue).await?;
-            // This counts as a use, so the queue does not expire before its consumer has started.
-            } else if context.shared.queues.counts(&queue).await?.is_none() {
-                context.shared.wait_for_deletion(&queue).await;
-            }
-        }
-        context.apply_session_expiry(session).await?;
-        let bindings = session.queues.each_ref().map(|queue| {
-            context.shared.topology().session_bindings(context.access.vhost(), &session.exchange, queue)
-        });
-        id.set_usage(Usage::Connected(Arc::clone(&context.link)));
-        self.mqtt = Some(Box::new(OpenSession { session: session.clone(), id }));
-        Ok(Response::Session(bindings))
+    /// The state is missing after the connection has been released, when no request is handled any more.
+    fn mqtt_parts(&mut self) -> Result<(&mut MqttState, &mut Context), AmqpError> {
+        Ok((self.mqtt.as_deref_mut().ok_or_else(taken_over)?, &mut self.context))
+    }
+
+    async fn change_mqtt_session(&mut self, action: SessionAction) -> Result<(), AmqpError> {
+        let (mqtt, context) = self.mqtt_parts()?;
+        context.change_topology(mqtt.command(context, action)).await.map(drop)
     }
 
     pub(super) fn discard_will(&mut self) {
-        self.mqtt.iter_mut().for_each(|open| open.session.will = None);
+        self.mqtt.iter_mut().for_each(|mqtt| mqtt.connect.will = None);
+    }
+
+    pub(super) fn note_retained_sent(&mut self) {
+        self.mqtt.iter_mut().for_each(|mqtt| mqtt.unsent_retained = 0);
     }
 
     pub(super) async fn set_session_expiry(&mut self, expiry_s: u32) -> Result<(), AmqpError> {
-        let Some(open) = &mut self.mqtt else { return Ok(()) };
-        open.session.expiry_s = expiry_s;
-        self.context.apply_session_expiry(&open.session).await
+        self.mqtt_parts()?.0.connect.expiry_s = expiry_s;
+        self.change_mqtt_session(SessionAction::SetExpiry(expiry_s)).await
     }
 
-    /// Handles the will and releases the client ID. The consumers and exclusive queues must have ended, because the next
-    /// connection may begin as soon as the ID is free.
+    /// A refused subscription does not end the connection.
+    pub(super) async fn subscribe(&mut self, subscriptions: &[Subscription]) -> Result<Response, AmqpError> {
+        let (mqtt, context) = self.mqtt_parts()?;
+        let is_up_to_date = context.shared.is_up_to_date(context.now_ms);
+        let mut results: Vec<_> =
+            subscriptions.iter().map(|it| context.check_subscription(&mqtt.connect.client_id, it)).collect();
+        if !is_up_to_date && results.iter().any(Result::is_err) {
+            return Err(AmqpError::temporary(OUTDATED));
+        }
+        let permitted = subscriptions.iter().zip(&results).filter(|(_, result)| result.is_ok());
+        let permitted: Vec<_> = permitted.map(|(subscription, _)| subscription.clone()).collect();
+        mqtt.unsent_retained += permitted.iter().filter(|it| it.may_get_retained()).count();
+        if !permitted.is_empty()
+            && let Err(error) = self.change_mqtt_session(SessionAction::Subscribe(permitted)).await
+        {
+            // After other errors, the subscriptions may exist all the same.
+            if ![ReplyCode::PreconditionFailed, ReplyCode::NotFound, ReplyCode::ResourceLocked]
+                .contains(&error.code)
+            {
+                return Err(error);
+            }
+            results
+                .iter_mut()
+                .filter(|result| result.is_ok())
+                .for_each(|result| *result = Err(error.clone()));
+        }
+        if let Some(error) = results.iter().find_map(|result| result.as_ref().err()) {
+            let (connection, user) = (self.context.link.id, self.context.access.user());
+            tracing::info!(connection, peer = %self.context.endpoint.peer, user, %error, "client error: a subscription is refused");
+            self.record_error(error, (0, 0));
+        }
+        Ok(Response::Subscriptions(results))
+    }
+
+    pub(super) async fn unsubscribe(&mut self, filters: &[Filter]) -> Result<Response, AmqpError> {
+        self.change_mqtt_session(SessionAction::Unsubscribe(filters.to_vec())).await?;
+        Ok(Response::Subscriptions(vec![Ok(()); filters.len()]))
+    }
+
+    /// Notes that a newer connection waits for the client ID. If it asks again, this one ends even with unread input.
+    pub(super) fn note_successor(&mut self, resumes: bool) {
+        if self.mqtt.as_mut().is_some_and(|mqtt| mqtt.successor_resumes.replace(resumes).is_some()) {
+            self.give_way_to_successor();
+        }
+    }
+
+    pub(super) fn has_successor(&self) -> bool {
+        self.mqtt.as_ref().is_some_and(|mqtt| mqtt.successor_resumes.is_some()) && !self.is_released
+    }
+
+    pub(super) fn give_way_to_successor(&mut self) {
+        self.forced_close = self.has_successor().then(|| Box::new(taken_over()));
+    }
+
+    /// Has the connection closed if it has lost its client ID without being asked. Returns whether it has.
+    pub(super) fn close_if_fenced(&mut self) -> bool {
+        let Some(mqtt) = self.mqtt.as_ref().filter(|mqtt| mqtt.fence.is_some() && !self.is_released) else {
+            return false;
+        };
+        let error = match mqtt.stored_session(&self.context.shared) {
+            Some(session) if session.presence == Presence::HeldBy(self.context.link.id) => return false,
+            Some(session) if Some(session.fence.token) > mqtt.fence.map(|own| own.token) => taken_over(),
+            _ => AmqpError::connection(
+                ReplyCode::ConnectionForced,
+                "this connection has lost its MQTT client ID while its node had no contact with the cluster; connect again",
+            ),
+        };
+        self.forced_close = Some(Box::new(error));
+        true
+    }
+
+    /// Handles the will and releases the client ID. The consumers must have ended, because the next connection may begin as soon
+    /// as the ID is free.
     pub(super) async fn end_mqtt_session(&mut self) {
-        let Some(open) = self.mqtt.take() else { return };
-        let OpenSession { session, id } = *open;
-        will::publish_when_due(&self.context, session, id).await;
+        self.drain_mailbox();
+        if let Some(mqtt) = self.mqtt.take() {
+            will::publish_and_release(&self.context, *mqtt).await;
+        }
     }
-}
-
-/// Whether a queue that a new connection finds belongs to a session that has ended, or that the client does not want.
-fn is_discarded(session: &MqttSession, queue: &QueueEntry) -> bool {
-    session.is_clean || queue.exclusive.is_some() || declared_expires_ms(queue) == Some(ENDING_EXPIRES_MS)
-}
-
-fn declared_expires_ms(queue: &QueueEntry) -> Option<i64> {
-    queue.arguments.inner().get("x-expires")?.as_long_long_int()
 }
 
 impl Context {
-    fn session_queues(&self, session: &MqttSession) -> Vec<Arc<QueueEntry>> {
-        let topology = self.shared.topology();
-        session.queues.iter().filter_map(|name| topology.queue(self.access.vhost(), name).cloned()).collect()
-    }
-
-    /// Checks the permissions for the will, and for deleting or consuming the queues that exist.
-    fn check_session(&mut self, session: &MqttSession) -> Result<(), AmqpError> {
-        if let Some(will) = &session.will {
-            self.access.check_write(ObjectKind::Exchange, &session.exchange)?;
-            self.access.check_write_key(&session.exchange, &will.key)?;
-        }
-        self.session_queues(session).iter().try_for_each(|queue| match is_discarded(session, queue) {
-            true => self.access.check_configure(ObjectKind::Queue, &queue.name),
-            false => self.access.check_read(ObjectKind::Queue, &queue.name),
-        })
-    }
-
-    /// Makes this connection the only one with its client ID. A node that does not answer gets the claim when it is back.
-    async fn claim_client_id(&mut self, session: &MqttSession) -> Result<HeldId, AmqpError> {
-        let access = &mut self.access;
-        let may_use_queues = session.queues.iter().all(|queue| {
-            access.check_configure(ObjectKind::Queue, queue).is_ok()
-                && access.check_read(ObjectKind::Queue, queue).is_ok()
-        });
-        let (vhost, user, client_id) = (access.vhost(), access.user(), &session.client_id);
-        let claim = Claim {
-            key: (vhost.to_owned(), client_id.clone()),
-            connection: self.link.id,
-            user: (user.to_owned(), access.identity().has_token()),
-            may_use_queues,
-            is_clean: session.is_clean,
-        };
-        let ids = &self.shared.connections.client_ids;
-        let (held, mut verdict) = (ids.hold(&claim), ids.judge(&claim));
-        if verdict == Verdict::Free {
-            for (node, response) in self.shared.ask_all(&claim).await {
-                match response {
-                    Ok(of_node) => verdict = verdict.max(of_node),
-                    Err(AskError::Rejected(rejection)) if rejection.is_temporary => {
-                        verdict = verdict.max(Verdict::Busy);
-                    }
-                    Err(AskError::Rejected(_)) => verdict = Verdict::Refused,
-                    Err(AskError::NoResponse(_) | AskError::Stopping) => held.add_absent_node(node),
-                }
-            }
-        }
-        let in_use = format!("the MQTT client ID '{client_id}' in vhost '{vhost}' is in use");
-        match verdict {
-            Verdict::Free => Ok(held),
-            Verdict::Busy => {
-                drop(held);
-                tokio::time::sleep(Duration::from_millis(
-                    (self.link.id ^ self.shared.clock.now_us()) % JITTER_MS,
-                ))
-                .await;
-                Err(AmqpError::temporary(format!(
-                    "{in_use}, and its connection has not ended yet; try again later"
-                )))
-            }
-            Verdict::Refused => {
-                let text = format!(
-                    "{in_use}, and user '{user}' may not configure and read its queues; choose another ID"
-                );
-                Err(AmqpError::channel(ReplyCode::AccessRefused, text))
-            }
-        }
-    }
-
-    /// Also deletes an exclusive queue, whose connection is gone with its node, or will find it deleted.
-    async fn delete_session_queue(&mut self, queue: &QueueEntry) -> Result<(), AmqpError> {
-        let request = DeleteQueue {
-            vhost: queue.vhost.to_string(),
-            name: queue.name.to_string(),
-            connection: queue.exclusive.unwrap_or(self.link.id),
-            condition: DeleteCondition::default(),
-        };
-        let (_, applied) = self.shared.delete_queue(request).await?;
-        publish_deletions(&self.shared.events, self.access.user(), &applied.outcome);
-        self.hold_until_synced(applied.log_index);
-        Ok(())
-    }
-
-    /// Sets `x-expires` of the durable queues. A user who may not configure them gets them as they are.
-    async fn apply_session_expiry(&mut self, session: &MqttSession) -> Result<(), AmqpError> {
-        let expires_ms = ENDING_EXPIRES_MS.max(i64::from(session.expiry_s) * 1000);
-        for queue in self.session_queues(session) {
-            if queue.durable
-                && declared_expires_ms(&queue) != Some(expires_ms)
-                && self.access.check_configure(ObjectKind::Queue, &queue.name).is_ok()
-            {
-                let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
-                self.change_topology(Command::SetQueueExpiry { vhost, name, expires_ms }).await?;
-            }
-        }
-        Ok(())
+    fn mqtt_exchange(&self) -> &str {
+        &self.shared.config.protocols.mqtt.exchange
     }
 
     fn retained_queue(&self) -> Option<Arc<QueueEntry>> {
         self.shared.topology().vhost_queue(self.access.vhost(), QueueRole::Retained).cloned()
     }
 
-    pub(super) async fn prepare_retained(&mut self, exchange: &str) -> Result<(), AmqpError> {
-        self.access.check_write(ObjectKind::Exchange, exchange)?;
-        if self.retained_queue().is_none() {
-            self.change_topology(Command::CreateRetainedQueue { vhost: self.access.vhost().to_owned() })
-                .await?;
+    /// Checks the permissions for declaring, binding and consuming the queue of a subscription.
+    fn check_subscription(&mut self, client_id: &str, subscription: &Subscription) -> Result<(), AmqpError> {
+        let queue = subscription.queue(client_id);
+        if self.shared.topology().queue(self.access.vhost(), &queue).is_none() {
+            self.access.check_configure(ObjectKind::Queue, &queue)?;
         }
-        Ok(())
-    }
-
-    pub(super) async fn read_retained(
-        &mut self,
-        number: u16,
-        exchange: &str,
-        queue: &str,
-        query: &RetainedQuery,
-    ) -> Result<Response, AmqpError> {
-        self.access.check_binding_between(
-            self.link.id,
-            exchange,
-            &Destination::Queue(queue.to_owned()),
-            &query.filter,
-        )?;
-        let Some(retained) = self.retained_queue() else { return Ok(Response::Retained { next: None }) };
-        let request = QueueRequest::ReadRetained(Box::new(query.clone()));
-        let QueueResponse::Retained(page) =
-            self.shared.queues.request(retained.target(), request).wait().await
-        else {
-            let queue = describe_object("queue", &retained.name, &retained.vhost);
-            return Err(AmqpError::temporary(format!(
-                "the retained messages in the internal {queue} cannot be read; try again later"
-            ))
-            .about_queue(&retained.name));
-        };
-        let queued_before = self.output.begin_deliveries();
-        for RetainedMessage { key, header, body } in page.messages {
-            self.output.frames.stored(number, &body, &body, |frames, body| {
-                frames.deliver(number, RETAINED_TAG, 0, false, &[], key.as_bytes(), &header, body);
-            });
-        }
-        self.output.mark_deliveries(queued_before);
-        Ok(Response::Retained { next: page.next })
+        self.access.check_write(ObjectKind::Queue, &queue)?;
+        self.access.check_read(ObjectKind::Queue, &queue)?;
+        self.access
+            .check_messages(self.link.id, Place::Binding(self.mqtt_exchange(), &subscription.filter.key))
     }
 }

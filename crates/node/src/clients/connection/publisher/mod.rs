@@ -512,9 +512,32 @@ fn send_now(
     request: QueueRequest,
     confirm: Option<PendingConfirms>,
 ) {
+    if target.is_best_effort {
+        return send_best_effort(context, full, target, request, confirm);
+    }
     let bytes = request.message_bytes();
     context.shared.queues.send_messages(target, request, reply_to(context, confirm));
     full.note_sent(&context.shared, target, bytes);
+}
+
+/// Confirms messages for MQTT subscriptions with QoS 0 at once. They are dropped while their node makes no progress, so that it
+/// cannot stop the publisher.
+#[inline(never)]
+fn send_best_effort(
+    context: &Context,
+    full: &mut FullReceivers,
+    target: TargetQueue,
+    request: QueueRequest,
+    confirm: Option<PendingConfirms>,
+) {
+    let (shared, bytes) = (&context.shared, request.message_bytes());
+    reply_to(context, confirm).complete(true);
+    if full.is_stalled(&shared.queues, target) {
+        shared.failures.count_refused_by(RefusalReason::QueueUnavailable, target.id, request.publish_count());
+    } else {
+        shared.queues.send_messages(target, request, ReplyTo::None);
+        full.note_sent(shared, target, bytes);
+    }
 }
 
 #[inline(always)]

@@ -179,7 +179,7 @@ impl Router {
         properties: &Properties<'_>,
         headers: &RoutingHeaders<'_>,
     ) -> Result<PublishRoute, AmqpError> {
-        if !headers.keys.is_empty() || OriginalKind::is_retained(properties) {
+        if !headers.keys.is_empty() || OriginalKind::is_recorded(properties) {
             return self.find_route(context, false, publish, properties, headers);
         }
         let version = context.shared.topology_version();
@@ -238,7 +238,7 @@ impl Router {
         }
         waiting.redirect(&mut routed, &mut self.targets, is_returned);
         // A shovel may carry the mark too, but its message was retained where it was published.
-        let is_retained = OriginalKind::is_retained(properties)
+        let is_retained = OriginalKind::is_recorded(properties)
             && context.endpoint.port == PortProtocol::Mqtt
             && self.add_retained_queue(context);
         let targets = Arc::from(self.targets.as_slice());

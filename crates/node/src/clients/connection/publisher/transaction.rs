@@ -4,6 +4,7 @@
 use amq_protocol::protocol::{AMQPClass, tx};
 use warren_broker::batch;
 use warren_broker::channel::ChannelId;
+use warren_broker::channel::transaction::QueuePublishes;
 use warren_broker::debug_unreachable;
 use warren_broker::ids::TargetQueue;
 use warren_broker::maps::Map;
@@ -12,7 +13,7 @@ use warren_protocol::reply_code::ReplyCode;
 
 use super::routing::RouteParts;
 use super::unverified::verify_transaction;
-use super::{Publisher, RoutedPublish, publisher_id};
+use super::{Publisher, RoutedPublish, publish_request, publisher_id};
 use crate::base::commit::CommitRefusal;
 use crate::base::connections::replies::ReplyRoute;
 use crate::base::refused_publishes::RefusalReason;
@@ -154,6 +155,7 @@ impl Publisher {
         });
         let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
         retarget_publishes(&context.shared.topology(), &mut content.publishes);
+        let best_effort: Vec<_> = content.publishes.extract_if(.., |it| it.target.is_best_effort).collect();
         content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();
         let targets: Vec<_> = content.publishes.iter().map(|publishes| publishes.target).collect();
@@ -167,6 +169,7 @@ impl Publisher {
         {
             self.pending_commit = Some(Box::new(PendingCommit::start(context, id, arrival)));
         }
+        best_effort.into_iter().for_each(|it| self.send_taken(context, it));
         for (message, _) in content.unroutable.iter().filter_map(|record| batch::read(record)) {
             context.return_unroutable(number, None, &message);
         }
@@ -197,6 +200,32 @@ impl Publisher {
             resume_consumers(channel, &context.shared.queues);
         }
         Ok(())
+    }
+
+    /// Ends the transaction that holds an MQTT publish with QoS 2, and returns the channel to confirm mode.
+    pub(in crate::clients::connection) fn take_transaction(
+        &mut self,
+        context: &mut Context,
+        number: u16,
+    ) -> Result<Vec<QueuePublishes>, AmqpError> {
+        self.end_transaction(context, number)?;
+        let now_ms = context.shared.clock.now_ms();
+        Ok(context
+            .channel(number)?
+            .transaction
+            .take()
+            .map(|mut it| it.finish(now_ms).publishes)
+            .unwrap_or_default())
+    }
+
+    /// Sends messages that were taken from a transaction, without a confirm.
+    pub(in crate::clients::connection) fn send_taken(
+        &mut self,
+        context: &Context,
+        publishes: QueuePublishes,
+    ) {
+        let request = publish_request(context, publishes.batch);
+        self.order.send_request(context, &mut self.full_receivers, publishes.target, request, None);
     }
 
     fn rollback(&mut self, context: &mut Context, number: u16) -> Result<(), AmqpError> {

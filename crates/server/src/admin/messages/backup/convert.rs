@@ -4,6 +4,7 @@ use bytes::Bytes;
 use warren_broker::arguments::OFFSET_MAX;
 use warren_broker::batch::{Message, Role};
 use warren_broker::dead_letter::death_queues;
+use warren_broker::queue::RetainedMessage;
 use warren_broker::role::QueueRole;
 use warren_broker::source::Source;
 use warren_broker::topology::{QueueEntry, Topology};
@@ -55,6 +56,14 @@ pub(crate) fn save(clock: &Clock, record: &Bytes, offset: Option<u64>, out: &mut
     };
     saved.encode(out);
     Some(())
+}
+
+/// Appends a retained message of MQTT, whose header has its quality of service. The broker does not know when it arrived.
+pub(super) fn save_retained(clock: &Clock, message: &RetainedMessage, out: &mut Vec<u8>) {
+    let RetainedMessage { key, header, body, expires_at_ms } = message;
+    let due_at_ms = expires_at_ms.map(|at_ms| clock.to_unix_ms(at_ms));
+    SavedMessage { routing_key: key.as_bytes(), header, body, due_at_ms, ..SavedMessage::default() }
+        .encode(out);
 }
 
 /// The messages of a block that a client could not have published.

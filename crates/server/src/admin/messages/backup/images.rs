@@ -227,8 +227,11 @@ pub(super) async fn take_images(
         // A group drops the request unless this node leads it.
         let Ok(ShardImage { term, queues, chunks }) = image.await else { continue };
         terms.extend(group.zip(term));
-        for (entry, image) in queues {
-            let (queue, messages) = (entry.id, image.segments.iter().map(SegmentImage::count).sum());
+        for (entry, mut image) in queues {
+            let now_ms = shared.clock.now_ms();
+            image.retained.retain(|message| message.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+            let queued: u64 = image.segments.iter().map(SegmentImage::count).sum();
+            let (queue, messages) = (entry.id, queued + image.retained.len() as u64);
             summaries.push(ImageSummary {
                 queue,
                 messages,
@@ -237,7 +240,10 @@ pub(super) async fn take_images(
                 unfinished: image.unfinished,
             });
             if messages > 0 {
-                kept.insert(queue, Arc::new(KeptQueue::new(entry, image.segments, chunks.clone())));
+                kept.insert(
+                    queue,
+                    Arc::new(KeptQueue::new(entry, image.segments, image.retained, chunks.clone())),
+                );
             }
         }
     }
@@ -332,7 +338,8 @@ mod tests {
         admin.shared.statistics.update_resources(|disk| disk.disk_free_bytes = 1000 << 20);
         control(&admin, ID, BackupCommand::HoldCommits).unwrap();
         let entry = admin.shared.topology().queue("/", "q").cloned().unwrap();
-        let image = (entry.id, Arc::new(KeptQueue::new(entry, Vec::new(), Some(Arc::new(ChunksOnDisk)))));
+        let image =
+            (entry.id, Arc::new(KeptQueue::new(entry, Vec::new(), Vec::new(), Some(Arc::new(ChunksOnDisk)))));
         lock(&admin.backups.0).backups.get_mut(&ID).unwrap().queues.extend([image]);
         for (free_mib, continues) in [(1000, true), (300, true), (200, false)] {
             admin.shared.statistics.update_resources(|disk| disk.disk_free_bytes = free_mib << 20);

@@ -54,6 +54,7 @@ impl QueueName {
         match self.source {
             MessageSource::Undeliverable => "amq.undeliverable",
             MessageSource::AtLeastOnce => "amq.at-least-once",
+            MessageSource::Retained => "amq.retained",
             MessageSource::Queue | MessageSource::Delayed | MessageSource::Transactions => &self.queue,
         }
     }
@@ -68,6 +69,7 @@ impl fmt::Display for QueueName {
             MessageSource::Transactions => write!(f, "the half messages of exchange '{name}'"),
             MessageSource::Undeliverable => write!(f, "the undeliverable messages"),
             MessageSource::AtLeastOnce => write!(f, "the waiting at-least-once dead letters"),
+            MessageSource::Retained => write!(f, "the retained messages"),
         }?;
         write!(f, " in vhost '{vhost}'")
     }

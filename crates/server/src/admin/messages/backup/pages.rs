@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use warren_broker::queue::SegmentImage;
+use warren_broker::queue::{RetainedMessage, SegmentImage};
 use warren_broker::topology::QueueEntry;
 use warren_config::Config;
 use warren_node::base::barrier::KeptChunks;
@@ -27,6 +27,8 @@ pub(crate) const PART_BYTES: usize = 8 << 20;
 pub(super) struct KeptQueue {
     entry: Arc<QueueEntry>,
     segments: Vec<SegmentImage>,
+    /// Only in the queue for retained messages, which has no segments.
+    retained: Vec<RetainedMessage>,
     chunks: Option<Arc<dyn KeptChunks>>,
     /// A page of which only some parts were read.
     open_page: Mutex<Option<(ReadPosition, Page)>>,
@@ -36,9 +38,10 @@ impl KeptQueue {
     pub(super) fn new(
         entry: Arc<QueueEntry>,
         segments: Vec<SegmentImage>,
+        retained: Vec<RetainedMessage>,
         chunks: Option<Arc<dyn KeptChunks>>,
     ) -> Self {
-        Self { entry, segments, chunks, open_page: Mutex::default() }
+        Self { entry, segments, retained, chunks, open_page: Mutex::default() }
     }
 
     /// Permissions were checked for the name in the request, so it must be that of the image.
@@ -63,12 +66,25 @@ impl KeptQueue {
         let open = lock(&self.open_page).take().filter(|(at, _)| *at == position);
         let page = match open {
             Some((_, page)) => page,
+            None if !self.retained.is_empty() => self.read_retained(clock, position),
             None => self.read_page(config, clock, shutdown, position).await?,
         };
         let end = start.saturating_add(bytes_max).min(page.length);
         let part = Page { bytes: page.bytes.slice(start.min(end)..end), ..page };
         *lock(&self.open_page) = (end < page.length).then_some((position, page));
         Ok(part)
+    }
+
+    fn read_retained(&self, clock: &Clock, mut position: ReadPosition) -> Page {
+        let mut bytes = Vec::new();
+        let mut unread = self.retained.iter().skip(usize::try_from(position.from).unwrap_or(usize::MAX));
+        while bytes.len() < PAGE_BYTES
+            && let Some(message) = unread.next()
+        {
+            convert::save_retained(clock, message, &mut bytes);
+            position.from += 1;
+        }
+        Page { length: bytes.len(), bytes: bytes.into(), next: unread.next().map(|_| position) }
     }
 
     async fn read_page(

@@ -47,7 +47,7 @@ impl BackupSelection {
             for exchange in topology.exchanges(vhost) {
                 all.extend(exchange.waiting_queue.iter().chain(&exchange.half_queue).cloned());
             }
-            for purpose in [QueueRole::AtLeastOnce, QueueRole::Undeliverable] {
+            for purpose in [QueueRole::Retained, QueueRole::AtLeastOnce, QueueRole::Undeliverable] {
                 all.extend(topology.vhost_queue(vhost, purpose).cloned());
             }
         }
@@ -62,6 +62,7 @@ pub(crate) fn name_of(queue: &QueueEntry) -> QueueName {
     match queue.role {
         QueueRole::Undeliverable => QueueName::of_vhost(&queue.vhost, MessageSource::Undeliverable),
         QueueRole::AtLeastOnce => QueueName::of_vhost(&queue.vhost, MessageSource::AtLeastOnce),
+        QueueRole::Retained => QueueName::of_vhost(&queue.vhost, MessageSource::Retained),
         _ => QueueName::of(queue),
     }
 }

@@ -1,11 +1,13 @@
 //! Reads and restores the messages of a backup, through any node.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use warren_broker::rights::Right;
+use warren_broker::role::QueueRole;
 use warren_broker::topology::Topology;
 use warren_broker::topology::{Command, QueueEntry};
 use warren_node::clients::auth::ObjectKind;
@@ -129,6 +131,8 @@ impl Backups {
             "exists with another type: delete it"
         } else if !self.has_messages(name, &entry).await? {
             return Ok(None);
+        } else if name.source == MessageSource::Retained {
+            "some topics have a message: use --append to restore the other topics, or first run `warren retained delete`"
         } else if source.is_stream {
             "has messages, but a stream must be new to get its offsets back: delete it, or leave it out with --queues"
         } else {
@@ -154,13 +158,23 @@ impl Backups {
         {
             return Ok(RestoreOutcome::Blocked);
         }
-        if name.source.is_undeliverable() && self.find(name).is_err() {
+        let is_retained = name.source == MessageSource::Retained;
+        if name.source.belongs_to_vhost() && self.find(name).is_err() {
             let (vhost, is_at_least_once) = (name.vhost.clone(), name.source == MessageSource::AtLeastOnce);
-            self.0.control.apply(Command::CreateUndeliverableQueue { vhost, is_at_least_once }).await?;
+            let command = match is_retained {
+                true => Command::CreateRetainedQueue { vhost },
+                false => Command::CreateUndeliverableQueue { vhost, is_at_least_once },
+            };
+            self.0.control.apply(command).await?;
         }
         let entry = self.0.source_of_messages(name)?;
-        let (transfers, left_out) = convert::prepare_restore(shared, &entry, messages, restarts_ttl)
-            .map_err(ControlError::Invalid)?;
+        let (messages, kept) = match is_retained {
+            true => self.0.retained(&name.vhost).without_present_topics(messages).await?,
+            false => (Cow::Borrowed(messages), 0),
+        };
+        let (transfers, left_out) =
+            convert::prepare_restore(shared, &entry, &messages, restarts_ttl && !is_retained)
+                .map_err(ControlError::Invalid)?;
         let interrupted = async {
             tokio::select! {
                 biased;
@@ -171,7 +185,7 @@ impl Backups {
         let outcomes = transfers.store(&shared.queues, interrupted, Duration::ZERO).await;
         let stored = outcomes.iter().filter(|is_stored| **is_stored).count() as u64;
         let refused = outcomes.len() as u64 - stored + left_out.count;
-        Ok(RestoreOutcome::Done { stored, refused, reason: left_out.reason })
+        Ok(RestoreOutcome::Done { stored: stored + kept, refused, reason: left_out.reason })
     }
 
     /// A backup has all messages of a source, so it is refused if the user may read only some.
@@ -203,6 +217,9 @@ impl Backups {
     }
 
     async fn has_messages(&self, name: &QueueName, entry: &QueueEntry) -> Result<bool, ControlError> {
+        if entry.role == QueueRole::Retained {
+            return self.0.retained(&name.vhost).has_messages().await;
+        }
         // A search for no message stops at the first one. Unlike a count, it is no use of the queue for `x-expires`.
         let request = Search { name: name.clone(), search: MessageSearch::default() };
         match timeout(READ_TIMEOUT, self.0.ask_leader(entry, request)).await {

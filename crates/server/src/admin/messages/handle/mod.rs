@@ -3,11 +3,13 @@
 //! - `backup`: reads and restores the messages of a backup
 //! - `get`: fetches messages as `basic.get` does
 //! - `jobs`: deletes, moves and copies messages
+//! - `retained`: lists and deletes the retained messages of MQTT
 //! - `search`: browses and searches queues
 
 mod backup;
 mod get;
 mod jobs;
+mod retained;
 mod search;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -29,6 +31,7 @@ use crate::admin::messages::permissions::Permissions;
 use crate::admin::messages::requests::{MessageSource, QueueName};
 pub use backup::{Backups, RestoreOutcome};
 pub use get::{FetchedMessage, GET_BYTES_MAX};
+pub use retained::{RetainedDeletion, RetainedTopics};
 pub use search::VhostSearchResult;
 
 /// A message to publish.
@@ -60,6 +63,12 @@ impl Messages {
     #[must_use]
     pub fn backups(self) -> Backups {
         Backups(self)
+    }
+
+    /// Returns the handle for the retained messages of MQTT in a vhost.
+    #[must_use]
+    pub fn retained<'a>(&'a self, vhost: &'a str) -> RetainedTopics<'a> {
+        RetainedTopics::new(&self.shared, &self.identity, vhost)
     }
 
     /// Publishes a message on behalf of this user and waits for its confirm, like a mandatory publish.
@@ -117,9 +126,8 @@ impl Messages {
             MessageSource::Delayed
             | MessageSource::Transactions
             | MessageSource::Undeliverable
-            | MessageSource::AtLeastOnce => {
-                name.find(&self.shared.topology()).map_err(ControlError::NotFound)
-            }
+            | MessageSource::AtLeastOnce
+            | MessageSource::Retained => name.find(&self.shared.topology()).map_err(ControlError::NotFound),
         }
     }
 }
