@@ -202,10 +202,15 @@ fn messages_with_qos_2_are_stored_once_through_kills_and_pauses() {
         ch.queue_declare(queue).durable().arg("x-queue-type", "quorum").ok();
         ch.queue_bind(queue, "amq.topic", "t").ok();
     }
+    // For a moment after its pause, a node cannot tell a new `CONNECT` from an old one, and asks the device to connect again.
+    let connect = |address: &str| {
+        eventually("a CONNACK", || {
+            Connect::lasting("meter").dial(address).inspect_err(|code| assert_eq!(*code, 0x88)).ok()
+        })
+    };
     let (mut completed, mut is_received) = (0_u32, false);
     for round in 0..12 {
-        let (victim, mut meter) =
-            (round % 3, Connect::lasting("meter").open(&addresses[(round + round / 6) % 3]));
+        let (victim, mut meter) = (round % 3, connect(&addresses[(round + round / 6) % 3]));
         std::thread::scope(|scope| {
             let fault = scope.spawn(|| {
                 if round % 2 == 0 {
@@ -228,7 +233,7 @@ fn messages_with_qos_2_are_stored_once_through_kills_and_pauses() {
             }
         });
     }
-    let mut meter = Connect::lasting("meter").open(&addresses[0]);
+    let mut meter = connect(&addresses[0]);
     assert!(is_received || meter.publish_once("t", &completed.to_be_bytes()) == Some(0));
     assert!(meter.release() && meter.publish_once("t", b"end") == Some(0) && completed > 12);
     let conn = nodes.connect(0);

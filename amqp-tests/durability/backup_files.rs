@@ -202,8 +202,11 @@ fn a_backup_can_pass_through_pipes_and_a_cut_one_fails() {
         let output = child.wait_with_output().expect("the program ends");
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    assert_eq!(restore(&bytes, "--dry-run"), (true, String::new()));
-    assert_eq!(restore(&bytes, "--yes"), (true, String::new()));
+    for option in ["--dry-run", "--yes"] {
+        let (is_success, notice) = restore(&bytes, option);
+        let is_only_renaming = notice.lines().count() == 1 && notice.contains("renames this cluster");
+        assert!(is_success && is_only_renaming, "{notice}");
+    }
     assert_eq!(new.connect().channel(1).pull_all("two"), ["a1", "b2"]);
     let (is_success, error) = restore(&bytes[..bytes.len() - 1], "--append");
     assert!(!is_success && error.contains("incomplete") && error.contains("cut off"), "{error}");

@@ -79,9 +79,11 @@ fn each_key_is_translated_with_the_meaning_that_it_has_in_rabbitmq() {
     ];
     for (conf, expected) in cases {
         let toml = translate(conf).expect_success().out;
+        let expected = format!("mqtt.topic_mapping = 'rabbitmq'\n{expected}");
         assert_eq!(toml.parse::<toml::Table>().unwrap(), expected.parse().unwrap(), "{conf}");
         assert!(!toml.contains("ignored"), "{toml}");
     }
+    assert!(!translate("mqtt.sparkplug = true").expect_success().out.contains("topic_mapping"));
 }
 
 #[test]

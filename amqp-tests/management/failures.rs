@@ -71,9 +71,11 @@ fn only_readers_see_the_parts_of_messages_in_failures() {
     let api = HttpApi::of(&broker);
     api.put("/users/watcher", &json!({"password": "guest", "tags": "monitoring"}));
     api.put("/topic-permissions/%2F/guest", &json!({"exchange": "amq.topic", "write": "^$", "read": ".*"}));
-    for topic in ["secret-refused-will", "secret-invalid-will/#"] {
-        assert!(Connect { will: Some((topic, 0)), ..Connect::clean("") }.dial(broker.port("MQTT")).is_err());
-    }
+    let [refused, invalid] = ["secret-refused-will", "secret-invalid-will/#"]
+        .map(|topic| Connect { will: Some((topic, 0)), ..Connect::clean("") });
+    assert!(refused.dial(broker.port("MQTT")).is_err());
+    // An invalid packet gets no `CONNACK`.
+    let _invalid = invalid.send(broker.port("MQTT"));
     // A client that leaves out the length of a binary body sends the rest of it as a frame.
     let mut stomp = Stomp::open(broker.port("STOMP"));
     stomp.send("secret-body", b"");
