@@ -32,7 +32,8 @@ pub(crate) async fn rounds(name: &str, kind: QueueType, node: NodeId, other: Nod
     let mut sender = Peer::attach(node, &amqp10::sender(0, &source)).await?;
     sender.expect(&[FLOW]).await?;
     let mut bystander = Client::open(other).await?;
-    let mut receiver = Peer::attach(other, &amqp10::reader(0, &source)).await?;
+    let attach = if is_stream { amqp10::reader(0, &source) } else { amqp10::receiver(0, &source) };
+    let mut receiver = Peer::attach(other, &attach).await?;
     let (mut unsent, mut open, mut count) = (0..MESSAGES, BTreeSet::new(), 0);
     for round in 0.. {
         // A classic queue becomes a replicated one, whose older messages then take their time.
