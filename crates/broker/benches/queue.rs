@@ -151,6 +151,7 @@ impl QueueBench {
             window_bytes: u64::MAX,
             channel: None,
             shared: Arc::new(SharedPrefetch::default()),
+            is_remote: false,
             is_recovered: false,
             was_active: false,
             may_return: false,

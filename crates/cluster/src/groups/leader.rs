@@ -483,12 +483,12 @@ impl Leader {
 
     /// Once no dead letters are in flight, sends the deliveries that wait for their commit, and transfers the leadership.
     ///
-    /// A delivery with `no_ack` is logged as settled before it is sent. If the transfer began at once, the lease would end,
-    /// the next leader would commit that settlement, and the message would never be sent. Later records are not proposed
-    /// meanwhile, so they end with this leadership. See the scenario `moved-leader-has-deliveries-without-ack`.
+    /// A delivery is logged, and uses a token of a rate limit, before it is sent. If the transfer began at once, the lease
+    /// would end and the delivery would never be sent. The next leader would then mark the message as redelivered, and its
+    /// token would be lost. Later records are not proposed meanwhile, so they end with this leadership.
     ///
     /// For the same reason, a new leader first waits for the commit of [`Self::delivers_from`]. It may send nothing before
-    /// that, but its queues already spend tokens and settle messages. Only the end of the lease limits that wait.
+    /// that, but its queues already spend tokens. Only the end of the lease limits that wait.
     fn finish_draining(&mut self, group: &mut Group, metadata_index: u64, now_ms: u64) {
         let Some(Handover::Draining { to, until_ms }) = self.handover else { return };
         let has_lease = now_ms < group.lease_until_ms(now_ms);

@@ -8,6 +8,7 @@ use warren_broker::batch;
 use warren_broker::ids::QueueId;
 use warren_broker::maps::Map;
 use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
+use warren_broker::seq_set::SeqSet;
 use warren_node::base::inputs::{ClientInput, ClientLink};
 use warren_node::base::requests::QueueRequest;
 use warren_protocol::translation::Credit;
@@ -34,6 +35,8 @@ pub(super) struct AttachedConsumer {
     /// Deliveries that the client cannot receive yet: the consumer is not confirmed, or the channel's shared
     /// prefetch limit is reached.
     withheld: VecDeque<Delivery>,
+    /// With `no_ack`: messages that the client has received, and that this node must still acknowledge.
+    arrived: SeqSet,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,16 +51,6 @@ pub(super) enum ConsumerState {
 }
 
 impl AttachedConsumer {
-    pub(super) fn needs_ack(&self) -> bool {
-        !self.spec.no_ack
-    }
-
-    /// Whether the consumer gets what an earlier server has sent. A consumer with credit does not, because the present server
-    /// may have used that credit already.
-    pub(super) fn takes_late_deliveries(&self) -> bool {
-        self.spec.no_ack && self.spec.credit.is_none()
-    }
-
     pub(super) fn may_return(&self) -> bool {
         self.spec.may_return
     }
@@ -106,6 +99,9 @@ impl AttachedConsumer {
         if let Some(last) = delivery.entries.last() {
             self.received_below = self.received_below.max(last.seq.saturating_add(1));
             self.continue_at(self.received_below);
+            if self.spec.no_ack {
+                self.arrived.extend(delivery.entries.iter().map(|entry| entry.seq));
+            }
             self.count_bytes(&delivery);
             self.spec.delivered += delivery.entries.len() as u64;
             self.client.mailbox.push(ClientInput::Deliver(delivery));
@@ -114,7 +110,7 @@ impl AttachedConsumer {
     }
 
     /// Counts messages against the channel's shared prefetch limit and returns how many are allowed.
-    /// Consumers without acknowledgements are not limited, because their messages cannot be requeued.
+    /// Consumers without acknowledgements are not limited.
     fn reserve_prefetch(&self, count: usize) -> usize {
         if self.spec.no_ack {
             return count;
@@ -130,6 +126,11 @@ impl AttachedConsumer {
     pub(super) fn take_withheld(&mut self) -> Vec<SeqRange> {
         let withheld = std::mem::take(&mut self.withheld);
         withheld.iter().flat_map(|delivery| &delivery.entries).map(|entry| (entry.seq, 1)).collect()
+    }
+
+    /// Returns the messages that this node must acknowledge for a client with `no_ack`, and removes them.
+    pub(super) fn take_arrived(&mut self) -> Vec<SeqRange> {
+        std::mem::take(&mut self.arrived).ranges()
     }
 
     pub(super) fn has_withheld(&self) -> bool {
@@ -211,8 +212,11 @@ impl AttachedConsumers {
         spec: &ConsumerSpec,
         client: Arc<ClientLink>,
     ) -> QueueRequest {
-        let consumer =
-            ConsumerSpec { prefetch: stricter_limit(spec.prefetch, spec.shared.limit()), ..spec.clone() };
+        let consumer = ConsumerSpec {
+            prefetch: stricter_limit(spec.prefetch, spec.shared.limit()),
+            is_remote: true,
+            ..spec.clone()
+        };
         let attached = AttachedConsumer {
             queue,
             spec: consumer,
@@ -224,6 +228,7 @@ impl AttachedConsumers {
             is_confirmed: false,
             state: ConsumerState::Requested,
             withheld: VecDeque::new(),
+            arrived: SeqSet::default(),
         };
         self.arrivals += 1;
         self.by_id.insert(spec.id, self.arrivals);

@@ -8,7 +8,7 @@
 //! settlements with their old numbers, so that they are executed only once. Then it restores the consumers,
 //! oldest first, so that exclusive and active ones keep their role, and reports the unacknowledged deliveries,
 //! so that a new leader does not repeat them. Finally it repeats the remaining requests under new numbers.
-//! Responses to earlier attempts are ignored, except for deliveries with `no_ack`.
+//! Responses to earlier attempts are ignored.
 //!
 //! - `requests`: requests from clients
 //! - `responses`: responses from the server

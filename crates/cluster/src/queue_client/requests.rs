@@ -48,6 +48,7 @@ impl QueueClient {
                 if let Some(attached) = self.consumers.get_mut(consumer) {
                     attached.set_state(ConsumerState::Suspended);
                 }
+                self.acknowledge_arrived(consumer);
                 self.end_consumer(queue, consumer, request, reply_to);
                 return self.requeue_withheld(consumer);
             }
@@ -144,8 +145,18 @@ impl QueueClient {
                 self.end_consumer(queue, consumer, QueueRequest::Suspend(consumer), ReplyTo::None);
             }
         }
+        self.acknowledge_arrived(consumer);
         self.requeue_withheld(consumer);
         self.end_consumer(queue, consumer, QueueRequest::Cancel(consumer), reply_to);
+    }
+
+    /// Acknowledges the messages that were passed to a client with `no_ack`.
+    pub(super) fn acknowledge_arrived(&mut self, consumer: ConsumerId) {
+        let Some(attached) = self.consumers.get_mut(consumer) else { return };
+        let (queue, ranges) = (attached.queue, attached.take_arrived());
+        if !ranges.is_empty() {
+            self.settle(queue, consumer, Settlement::Ack, ranges);
+        }
     }
 
     /// Requeues messages that the consumer's client will not receive.

@@ -12,18 +12,10 @@ use crate::queue_requests::{Response, ResponseBatch};
 
 impl QueueClient {
     /// Ignores responses to earlier attempts, because their requests were repeated.
-    ///
-    /// Deliveries with `no_ack` are the exception. Suppose that a leader settles such a message, sends it, and hands over.
-    /// This node can learn of the next leader while the message is still on the link, and that leader no longer has it.
     pub(super) fn handle_responses(&mut self, mut batch: ResponseBatch) {
         for response in std::mem::take(&mut batch.responses) {
             if self.sender.is_current(&batch) && self.discovery.is_connected() {
                 self.handle_response(response);
-            } else if let Response::Deliver(delivery) = response
-                && self.sender.is_own(&batch)
-                && self.consumers.get_mut(delivery.consumer).is_some_and(|it| it.takes_late_deliveries())
-            {
-                self.deliver(delivery);
             }
         }
     }
@@ -94,7 +86,7 @@ impl QueueClient {
         // A consumer ends here without the server's answer if its request fails (`QueueClient::fail`). The
         // server requeues unacknowledged deliveries when the attempt ends.
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
-        if is_replicated && attached.needs_ack() {
+        if is_replicated {
             self.unacked.add(attached.queue, consumer, delivery.entries.iter().map(|entry| entry.seq));
         }
         attached.deliver(delivery);
@@ -102,6 +94,7 @@ impl QueueClient {
             // The client never receives these messages, so it cannot settle them.
             self.requeue_withheld(consumer);
         }
+        self.acknowledge_arrived(consumer);
     }
 
     fn complete(&mut self, number: u64) {
@@ -146,6 +139,7 @@ impl QueueClient {
                     self.cancel(queue, spec.id, ReplyTo::None);
                 } else if let Some(attached) = self.consumers.get_mut(spec.id) {
                     attached.activate();
+                    self.acknowledge_arrived(spec.id);
                 }
             }
             (

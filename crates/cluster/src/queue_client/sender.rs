@@ -70,12 +70,7 @@ impl RequestSender {
 
     /// Returns whether the responses belong to the current attempt.
     pub(super) fn is_current(&self, batch: &ResponseBatch) -> bool {
-        self.is_own(batch) && batch.attempt == self.attempt
-    }
-
-    /// Returns whether the responses belong to this run of the node, in whichever attempt.
-    pub(super) fn is_own(&self, batch: &ResponseBatch) -> bool {
-        batch.session == self.session
+        batch.session == self.session && batch.attempt == self.attempt
     }
 
     /// Sends the unsent requests, unless there is no server or its link is busy.

@@ -77,6 +77,7 @@ impl TestServer {
             prefetch: 0,
             priority: 0,
             window_bytes: 1000,
+            is_remote: true,
             is_recovered: false,
             was_active: false,
             may_return: false,

@@ -108,11 +108,10 @@ impl Model {
         self.channels[channel].ended = Some((now(), is_orderly));
     }
 
-    /// A consumer with `no_ack` has got its `cancel-ok`, and so all messages that have reached its node.
+    /// A consumer with `no_ack` has got its `cancel-ok`, and so all messages that have reached its node. The queue keeps
+    /// the others.
     pub(crate) fn has_read_everything(&mut self, channel: ChannelId, queue: QueueId, no_ack: ChangeId) {
-        if !self.may_miss_deliveries(channel, queue, self.history.sent(no_ack), now()) {
-            self.history.withdraw(no_ack);
-        }
+        self.history.withdraw(no_ack);
         // A queue that has lost contact may not know of the cancellation yet.
         self.history.end(no_ack, !self.may_lose_contact(channel, queue, now(), now()));
     }

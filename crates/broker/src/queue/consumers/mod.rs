@@ -70,8 +70,10 @@ pub(super) fn take_plain_run(
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ConsumerSpec {
     pub id: ConsumerId,
-    /// Deliveries need no acknowledgement.
+    /// The client sends no acknowledgements.
     pub no_ack: bool,
+    /// The deliveries pass through a queue client: the queue is replicated, or it is on another node than the consumer.
+    pub is_remote: bool,
     /// No other consumer is allowed.
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0 means unlimited.
@@ -100,6 +102,17 @@ pub struct ConsumerSpec {
     pub stream: Option<Box<StreamConsumer>>,
     /// Present if the consumer has `x-partition-index`.
     pub partition: Option<Box<Partition>>,
+}
+
+impl ConsumerSpec {
+    /// Whether a message leaves the queue as soon as it is delivered.
+    ///
+    /// For a remote consumer with `no_ack`, the client's node acknowledges each message when it arrives there. Suppose
+    /// that a leader settled the message at once, sent it, and was replaced. The next leader would no longer have the
+    /// message, so it would be lost with the link, or arrive after the newer ones from the next leader.
+    pub(in crate::queue) fn settles_on_delivery(&self) -> bool {
+        self.no_ack && !self.is_remote
+    }
 }
 
 #[derive(Debug)]
@@ -149,7 +162,7 @@ impl QueueConsumer {
 
     /// Assigns up to `max` messages, and returns their number.
     fn take(&mut self, max: u64, source: &mut impl MessageSource, now: Progress) -> u64 {
-        let needs_ack = !self.spec.no_ack;
+        let needs_ack = !self.spec.settles_on_delivery();
         let limited = self.spec.shared.is_limited();
         let before = self.pending.len();
         if !limited && max > 1 {
@@ -554,9 +567,9 @@ impl QueueConsumers {
         self.take_pending(slot).map(|(_, entries)| entries).unwrap_or_default()
     }
 
-    /// Counts one message of this length for a consumer, or for the one whose turn it is. Returns the consumer and
-    /// its `no_ack` flag, or `None` if another queue has just filled the shared prefetch.
-    pub(super) fn assign_one(&mut self, id: Option<ConsumerId>, length: u32) -> Option<(ConsumerId, bool)> {
+    /// Counts one message of this length for a consumer, or for the one whose turn it is. Returns the consumer, or
+    /// `None` if another queue has just filled the shared prefetch.
+    pub(super) fn assign_one(&mut self, id: Option<ConsumerId>, length: u32) -> Option<&ConsumerSpec> {
         let slot = match id {
             Some(id) => *self.by_id.get(&id)?,
             None => self.next_ready()?,
@@ -565,14 +578,15 @@ impl QueueConsumers {
         if id.is_none() {
             self.turns.end_turn(slot, consumer.spec.priority);
         }
-        let ConsumerSpec { id, no_ack, .. } = consumer.spec;
-        consumer.has_shared_capacity(!no_ack).then(|| {
-            self.throttle.count(1, no_ack);
-            consumer.window_bytes -= i64::from(length);
-            consumer.spec.delivered += 1;
-            consumer.add_unacked(u64::from(!no_ack), self.progress);
-            (id, no_ack)
-        })
+        let needs_ack = !consumer.spec.settles_on_delivery();
+        if !consumer.has_shared_capacity(needs_ack) {
+            return None;
+        }
+        self.throttle.count(1, consumer.spec.no_ack);
+        consumer.window_bytes -= i64::from(length);
+        consumer.spec.delivered += 1;
+        consumer.add_unacked(u64::from(needs_ack), self.progress);
+        Some(&consumer.spec)
     }
 
     /// Estimates how many of `count` messages a consumer receives in one delivery, including one that is assigned.
@@ -584,8 +598,13 @@ impl QueueConsumers {
         usize::try_from(more + 1).unwrap_or(1)
     }
 
-    pub(super) fn is_no_ack(&self, slot: usize) -> bool {
-        matches!(self.slots.get(slot), Some(Some(consumer)) if consumer.spec.no_ack)
+    pub(super) fn settles_on_delivery(&self, slot: usize) -> bool {
+        matches!(self.slots.get(slot), Some(Some(consumer)) if consumer.spec.settles_on_delivery())
+    }
+
+    #[inline]
+    fn has_no_ack(&mut self, id: ConsumerId) -> bool {
+        self.no_ack > 0 && self.find_mut(id).is_some_and(|(_, consumer)| consumer.spec.no_ack)
     }
 
     /// Returns a consumer and the messages assigned to it since the last call.

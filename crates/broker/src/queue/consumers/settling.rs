@@ -20,10 +20,11 @@ pub(in crate::queue) fn settle_deliveries(
     now_ms: u64,
     effects: &mut Vec<Effect>,
 ) -> u64 {
+    let is_automatic = core.consumers.has_no_ack(consumer);
     let count = match settlement {
         Settlement::Reject if core.options.dead_letters => dead_letter(core, ranges, effects),
         Settlement::Reject => remove(core, ranges, Exit::Rejected),
-        Settlement::Ack => remove(core, ranges, Exit::Acknowledged),
+        Settlement::Ack => remove(core, ranges, if is_automatic { Exit::NoAck } else { Exit::Acknowledged }),
         Settlement::Migrate => remove(core, ranges, Exit::Migrated),
         Settlement::Requeue | Settlement::Fail | Settlement::Release => {
             requeue(core, ranges, settlement, now_ms, effects)
@@ -37,7 +38,7 @@ pub(in crate::queue) fn settle_deliveries(
     let held = count + poison::forget_taken(core, ranges);
     let freed = if core.options.replicated { ranges.iter().map(|(_, length)| length).sum() } else { held };
     core.consumers.release(consumer, freed);
-    if settlement == Settlement::Ack { count } else { 0 }
+    if settlement == Settlement::Ack && !is_automatic { count } else { 0 }
 }
 
 /// Settles messages for a consumer that has lost them with the link of its node. That saves their repetition.

@@ -89,26 +89,27 @@ fn send_deliveries(
     let mut data = arrived.unwrap_or_else(|| segment.share(span.from, span.to));
     // A round delivers either new messages, which moves the cursor, or requeued ones.
     let cursor = core.states.marks_of(at.lane).cursor;
-    let all_no_ack = cursor > start && served.iter().all(|slot| core.consumers.is_no_ack(*slot));
+    let are_all_settled =
+        cursor > start && served.iter().all(|slot| core.consumers.settles_on_delivery(*slot));
     let (before, several) = (effects.len(), served.len() > 1);
-    let mut no_ack = Vec::new();
+    let mut settled = Vec::new();
     for slot in served {
         let Some((spec, mut entries)) = core.consumers.take_pending(*slot) else {
             debug_unreachable!("a served slot has a consumer");
             continue;
         };
-        let (id, is_no_ack) = (spec.id, spec.no_ack);
+        let (id, no_ack, is_settled) = (spec.id, spec.no_ack, spec.settles_on_delivery());
         let shows_requeues = u16::from(core.options.shows_requeues());
         for entry in &mut entries {
             entry.offset -= span.from;
             entry.requeues *= shows_requeues;
         }
-        if is_no_ack && !all_no_ack {
-            no_ack.extend(entries.iter().map(|entry| entry.seq));
+        if is_settled && !are_all_settled {
+            settled.extend(entries.iter().map(|entry| entry.seq));
         }
         core.states.uncount_deliveries(&entries, &data);
         if !entries.is_empty() {
-            count_delivered(core, at, start, &entries, is_no_ack);
+            count_delivered(core, at, start, &entries, no_ack);
             // The first clone of a buffer allocates.
             let data = if several { data.clone() } else { std::mem::take(&mut data) };
             effects.push(Effect::Deliver(Delivery { consumer: id, data, entries }));
@@ -117,10 +118,10 @@ fn send_deliveries(
     if several && core.consumers.has_shared_channel() {
         sort_by_queue_order(effects, before);
     }
-    if all_no_ack {
+    if are_all_settled {
         core.states.settle_deliveries(start, cursor, Exit::NoAck);
-    } else if !no_ack.is_empty() {
-        core.states.settle_each(no_ack);
+    } else if !settled.is_empty() {
+        core.states.settle_each(settled);
     }
 }
 

@@ -567,6 +567,7 @@ pub(super) fn consume(id: u64, is_recovered: bool) -> QueueRequest {
         prefetch,
         priority,
         window_bytes,
+        is_remote: true,
         is_recovered,
         ..ConsumerSpec::default()
     }))

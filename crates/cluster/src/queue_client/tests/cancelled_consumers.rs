@@ -40,25 +40,27 @@ fn requests(test: &TestClient) -> Vec<QueueRequest> {
 }
 
 #[test]
-fn a_late_delivery_of_the_former_leader_arrives_only_if_the_next_one_cannot_repeat_it() {
-    for (no_ack, expected) in [(true, vec![44]), (false, vec![])] {
+fn a_delivery_with_no_ack_is_acknowledged_only_if_it_reaches_the_client() {
+    for is_late in [false, true] {
         let mut test = TestClient::new(QueueHome::Group(1), "");
         let (reply, _answer) = oneshot::channel();
         let mut spec = Box::new(consumer_spec(8));
-        spec.no_ack = no_ack;
+        spec.no_ack = true;
         let reply_to = ReplyTo::Consumer(Arc::clone(&test.client), reply);
         test.request(ShardInput::Request(QUEUE, QueueRequest::Consume(spec), reply_to));
         test.announce_leader(2, 1);
         test.round(0);
         let sent = test.sent_batches(2).pop().unwrap();
-        let number = sent.first_number;
-        test.answer(&sent, vec![Response::Reply(number, QueueResponse::Consume(Ok(())))]);
+        test.answer(&sent, vec![Response::Reply(sent.first_number, QueueResponse::Consume(Ok(())))]);
         test.round(0);
-        test.announce_leader(3, 2);
-        test.round(0);
+        if is_late {
+            test.announce_leader(2, 2);
+        }
         test.answer(&sent, vec![delivery()]);
         test.round(0);
-        assert_eq!(received(&test), expected);
+        let is_ack = |it: &QueueRequest| matches!(it, QueueRequest::Settle { kind: Settlement::Ack, .. });
+        assert_eq!(requests(&test).iter().any(is_ack), !is_late);
+        assert_eq!(received(&test), if is_late { vec![] } else { vec![44] });
     }
 }
 

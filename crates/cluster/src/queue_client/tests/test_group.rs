@@ -159,6 +159,7 @@ pub(crate) fn consumer_spec(id: ConsumerId) -> ConsumerSpec {
         window_bytes: 1 << 20,
         channel: None,
         shared: Arc::default(),
+        is_remote: false,
         is_recovered: false,
         was_active: false,
         may_return: false,

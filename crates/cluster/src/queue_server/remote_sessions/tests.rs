@@ -204,6 +204,7 @@ fn with_a_consumer(home: QueueHome) -> RemoteSessions {
         prefetch: 0,
         priority: 0,
         window_bytes: 9,
+        is_remote: true,
         is_recovered: false,
         was_active: false,
         may_return: false,

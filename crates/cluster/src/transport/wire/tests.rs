@@ -102,6 +102,7 @@ fn consumers() -> impl Strategy<Value = QueueRequest> {
                 prefetch,
                 priority,
                 window_bytes,
+                is_remote: true,
                 is_recovered,
                 was_active,
                 stream,

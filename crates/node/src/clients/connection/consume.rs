@@ -181,6 +181,7 @@ impl Session {
             window_bytes: window.max(WINDOW_BYTES_MIN) as u64,
             channel: Some((connection, number)),
             shared: Arc::clone(&channel.shared_prefetch),
+            is_remote: false,
             is_recovered: false,
             was_active: false,
             may_return: self.connection.has_capability(UNCOUNTED_REQUEUES),

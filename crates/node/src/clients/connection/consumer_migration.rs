@@ -79,6 +79,7 @@ impl Session {
             window_bytes: consumer.window_bytes,
             channel: Some((self.context.link.id, number)),
             shared: Arc::clone(&channel.shared_prefetch),
+            is_remote: false,
             is_recovered: false,
             was_active: false,
             may_return: self.connection.has_capability(super::release::UNCOUNTED_REQUEUES),

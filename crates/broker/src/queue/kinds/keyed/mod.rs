@@ -406,7 +406,8 @@ impl Deliveries {
         let Choice { at, seq, admission, .. } = *choice;
         let segment = core.states.store.get(at)?;
         let record = segment.record(seq)?;
-        let (consumer, no_ack) = core.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
+        let spec = core.consumers.assign_one(admission.consumer(), to_u32(record.len()))?;
+        let (consumer, no_ack, is_settled) = (spec.id, spec.no_ack, spec.settles_on_delivery());
         // A channel receives its messages in order, also if it has several consumers (AMQP 0-9-1, section 4.7).
         if core.consumers.has_shared_channel() && !self.0.contains_key(&consumer) {
             self.finish(effects);
@@ -425,7 +426,7 @@ impl Deliveries {
         }
         let (first, end) = (segment.first(), segment.end());
         let entry =
-            DeliveryEntry { seq, offset, redelivered: core.states.take_one(at, seq, no_ack), requeues };
+            DeliveryEntry { seq, offset, redelivered: core.states.take_one(at, seq, is_settled), requeues };
         let counts = &mut core.counters.messages;
         *(if no_ack { &mut counts.deliver_no_ack } else { &mut counts.deliver }) += 1;
         counts.redeliver += u64::from(entry.redelivered);

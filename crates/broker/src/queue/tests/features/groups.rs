@@ -9,7 +9,10 @@ use super::stored_queue::{Incident, Received, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::arguments::{Features, RetrySettings, RetryType};
 use crate::exit::Exit;
-use crate::queue::{ConsumerId, Operation, OperationResult, Options, Priorities, QueueCommand, Settlement};
+use crate::queue::tests::test_queue::consumer;
+use crate::queue::{
+    ConsumerId, ConsumerSpec, Operation, OperationResult, Options, Priorities, QueueCommand, Settlement,
+};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -232,6 +235,20 @@ fn a_policy_for_tenants_waits_until_the_queue_is_empty() {
         assert_eq!(stored.drain(), [10, 20, 30, 11, 21, 12, 13]);
         assert!(!stored.stats().is_policy_waiting && stored.stats().tenants.is_some());
     }
+}
+
+#[test]
+fn a_remote_consumer_with_no_ack_blocks_no_group_and_its_returned_messages_keep_their_order() {
+    let mut stored = StoredQueue::new(with_groups());
+    stored.publish([10, 11, 12].map(message));
+    stored.apply(QueueCommand::Consume(ConsumerSpec { no_ack: true, is_remote: true, ..consumer(1, 0) }));
+    assert_eq!(received(&stored), [10, 11, 12]);
+    stored.apply(QueueCommand::Cancel(1));
+    let ranges = stored.received.drain(..).map(|it| (it.seq, 1)).collect();
+    stored.apply(QueueCommand::Settle(Settlement::Withdraw, 1, ranges));
+    stored.consume(2, 0, None);
+    assert_eq!(received(&stored), [10]);
+    assert_eq!(stored.drain(), [10, 11, 12]);
 }
 
 /// The first message lost its priority to the groups, and the second one passed it.

@@ -16,8 +16,7 @@ use crate::queue_server::remote_sessions::UnackedDeliveries;
 
 #[derive(Debug, Default)]
 pub(super) struct SessionConsumers {
-    /// Queue of each consumer, and whether it works without acknowledgements.
-    by_id: BTreeMap<ConsumerId, (QueueId, bool)>,
+    by_id: BTreeMap<ConsumerId, QueueId>,
     unacked: UnackedDeliveries,
     shutdown: Shutdown,
     /// Gets of an ended attempt. The messages that they receive are requeued.
@@ -45,8 +44,8 @@ impl Shutdown {
 }
 
 impl SessionConsumers {
-    pub(super) fn add(&mut self, consumer: ConsumerId, queue: QueueId, no_ack: bool) {
-        self.by_id.insert(consumer, (queue, no_ack));
+    pub(super) fn add(&mut self, consumer: ConsumerId, queue: QueueId) {
+        self.by_id.insert(consumer, queue);
     }
 
     pub(super) fn remove(&mut self, consumer: ConsumerId) {
@@ -58,18 +57,16 @@ impl SessionConsumers {
     }
 
     pub(super) fn queues(&self) -> BTreeSet<QueueId> {
-        self.by_id.values().map(|(queue, _)| *queue).collect()
+        self.by_id.values().copied().collect()
     }
 
     /// Records a delivery. Returns whether it must be sent to the session.
     pub(super) fn record_delivery(&mut self, delivery: &Delivery) -> bool {
-        let Some((queue, no_ack)) = self.by_id.get(&delivery.consumer) else {
+        let Some(queue) = self.by_id.get(&delivery.consumer) else {
             debug_unreachable!("a shard sends the last deliveries of a consumer before it reports its end");
             return false;
         };
-        if !no_ack {
-            self.unacked.add(*queue, delivery.consumer, delivery.entries.iter().map(|entry| entry.seq));
-        }
+        self.unacked.add(*queue, delivery.consumer, delivery.entries.iter().map(|entry| entry.seq));
         matches!(self.shutdown, Shutdown::None)
     }
 
@@ -178,7 +175,7 @@ impl SessionConsumers {
     /// messages before the requeued ones.
     pub(super) fn suspend_if_ended(&mut self, send: ToShard<'_>) {
         if matches!(self.shutdown, Shutdown::Requested) {
-            let suspend = |(consumer, (queue, _)): (&ConsumerId, &(QueueId, bool))| {
+            let suspend = |(consumer, queue): (&ConsumerId, &QueueId)| {
                 let (reply_to, response) = ReplyTo::requester();
                 send(ShardInput::Request(*queue, QueueRequest::Suspend(*consumer), reply_to));
                 response
@@ -201,7 +198,7 @@ impl SessionConsumers {
         for ((queue, consumer), ranges) in self.unacked.take() {
             send(settlement(queue, consumer, Settlement::Withdraw, ranges));
         }
-        for (consumer, (queue, _)) in std::mem::take(&mut self.by_id) {
+        for (consumer, queue) in std::mem::take(&mut self.by_id) {
             send(ShardInput::Request(queue, QueueRequest::ConsumerLost(consumer), ReplyTo::None));
         }
         self.shutdown = Shutdown::None;

@@ -58,7 +58,7 @@ impl RemoteSession {
             }
             request if request.has_response() => {
                 let (reply_to, response) = if let QueueRequest::Consume(spec) = &request {
-                    self.consumers.add(spec.id, queue, spec.no_ack);
+                    self.consumers.add(spec.id, queue);
                     ReplyTo::consumer(&self.link)
                 } else {
                     ReplyTo::requester()
