@@ -1,5 +1,6 @@
 //! Policies, virtual hosts and limits: set through the HTTP API, and observed by a client.
 
+mod alter;
 mod exchanges;
 mod limits;
 mod queues;

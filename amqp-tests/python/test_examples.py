@@ -169,12 +169,13 @@ def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
 @pytest.mark.parametrize(
     ("page", "clean_up"),
     [
+        ("change-a-queue", "warren delete queue quotes --yes"),
         ("policies", "warren delete policy short"),
         ("shovels", "warren delete parameter shovel to-paris; warren delete vhost paris --yes"),
         ("several-sites", "warren delete vhost paris --yes; warren delete vhost oslo --yes"),
         ("undeliverable-messages", "warren undeliverable delete --source offers --yes"),
     ],
-    ids=["policies", "shovels", "sites", "undeliverable"],
+    ids=["alter", "policies", "shovels", "sites", "undeliverable"],
 )
 def test_the_commands_of_a_guide_print_what_it_shows(page, clean_up):
     steps = blocks(f"docs/guides/{page}", "Example")

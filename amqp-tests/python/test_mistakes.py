@@ -55,7 +55,7 @@ HINTED = [
     (declare({**STREAM, "x-max-age": "7d"}), "such as 7D"),
     (declare({**STREAM, "x-message-ttl": 1}), "it needs x-queue-type classic or quorum"),
     (declare({"x-queue-type": "quorum"}, durable=False), "must be durable"),
-    (in_turn(declare({}), declare({"x-max-length": 1})), "declare it as before, or delete it first"),
+    (in_turn(declare({}), declare({"x-max-length": 1})), " --argument='x-max-length=1'`"),
     (lambda channel, _: channel.queue_declare("amq.mine"), "choose another name"),
     (declare_exchange("Topic"), "use direct, fanout, topic"),
     (declare_exchange("x-delayed-message"), "set x-delayed-type"),

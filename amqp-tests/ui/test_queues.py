@@ -36,6 +36,22 @@ def test_a_failed_declaration_shows_the_reason_and_keeps_the_form(screen, shared
     screen.closed()
 
 
+def test_arguments_are_changed_after_a_preview(screen, api, queue):
+    api("POST", "exchanges", "/", "amq.default", "publish", body={"routing_key": queue, "payload": "x", "payload_encoding": "string", "properties": {}})
+    screen.open("queues", "/", queue)
+    screen.click("Change arguments")
+    screen.pair("Add an argument", "x-max-length", "0")
+    screen.click("Preview")
+    screen.wait_for("This change discards 1 message at once")
+    screen.click("Change and accept the loss")
+    screen.closed()
+    screen.wait_for("Previous arguments, still accepted")
+    assert api("GET", "queues", "/", queue)["arguments"]["x-max-length"] == 0
+    screen.click("Stop accepting")
+    screen.click("Stop accepting", "//dialog")
+    screen.wait_without("Previous arguments, still accepted")
+
+
 def test_required_fields_are_checked_before_the_request(screen):
     screen.open("queues")
     screen.click("Declare a queue")

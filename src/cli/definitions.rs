@@ -59,6 +59,12 @@ pub(crate) struct Import {
     /// List users, permissions, shovels and problems without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Alter the existing queues whose arguments differ from the file
+    #[arg(long)]
+    update: bool,
+    /// Alter queues even if that discards messages instead of dead-lettering them
+    #[arg(long, requires = "update")]
+    discard_messages: bool,
     /// List all objects, not only those that were skipped, adapted or failed
     #[arg(long)]
     all: bool,
@@ -199,8 +205,10 @@ pub(super) fn read_file(path: &Path) -> Result<Value, CliError> {
 pub(crate) fn import(import: &Import) -> Result<(), CliError> {
     let file = read_file(&import.file)?;
     let node = import.access.client()?;
+    let Import { dry_run, update, discard_messages, .. } = import;
+    let options = format!("dry_run={dry_run}&update={update}&discard_messages={discard_messages}");
     let (report, result) =
-        send_import(&node, &file, import.vhost.as_deref().map(Boundary::Into), import.dry_run)?;
+        send_with_options(&node, &file, import.vhost.as_deref().map(Boundary::Into), &options)?;
     print_report(&report, import);
     result
 }
@@ -212,7 +220,16 @@ pub(super) fn send_import(
     only: Option<Boundary<'_>>,
     dry_run: bool,
 ) -> Result<(Value, Result<(), CliError>), CliError> {
-    let query = format!("report=true&dry_run={dry_run}");
+    send_with_options(node, file, only, &format!("dry_run={dry_run}"))
+}
+
+fn send_with_options(
+    node: &ApiClient,
+    file: &Value,
+    only: Option<Boundary<'_>>,
+    options: &str,
+) -> Result<(Value, Result<(), CliError>), CliError> {
+    let query = format!("report=true&{options}");
     let path = match only {
         None => format!("definitions?{query}"),
         Some(Boundary::Into(vhost)) => format!("{}?{query}", definitions_path(Some(vhost))),

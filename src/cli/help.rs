@@ -13,7 +13,7 @@ const INDENT: usize = 17;
 const GROUPS: [(&str, &str); 7] = [
     ("Run a broker", "server demo config check"),
     ("See what happens", "status doctor failures why top list route tail health"),
-    ("Manage objects", "declare set delete pause resume close"),
+    ("Manage objects", "declare alter set delete pause resume close"),
     ("Work with messages", "publish get peek move copy redrive purge undeliverable retained"),
     ("Streams, delays and transactions", "offsets producers delayed transactions"),
     ("Operate", "cluster backup restore export import migrate log-level perf"),

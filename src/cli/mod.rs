@@ -5,7 +5,7 @@
 //! - `http`: the API client; `control_socket`: its transport to a node on this machine
 //! - `output`: tables, JSON and tab-separated lines; `terminal`: writes all output, and escapes it
 //! - `private_file`: the files that commands write
-//! - `list`, `declare`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
+//! - `list`, `declare`, `alter`, `delete`, `messages`, `positions`, `waiting`, `undeliverable`, `definitions`, `migrate`,
 //!   `retained`, `status`, `log_level`: the subcommands
 //! - `diagnosis`: `warren doctor`, `failures`, `why` and `route`; `watch`: `warren tail` and `top`
 //! - `backup`: `warren backup` and `warren restore`
@@ -13,6 +13,7 @@
 //! - `rabbitmq`: the programs of RabbitMQ's container image, and the translation of its configuration
 
 mod access;
+mod alter;
 mod backup;
 mod cluster;
 mod cluster_table;
@@ -112,6 +113,13 @@ pub(crate) enum ClientCommand {
         warren set global-parameter cluster_name '\"east\"'"
     )]
     Set(Box<VhostCommand<declare::ObjectSpec>>),
+    /// Changes the arguments of a queue without deleting it
+    #[command(
+        after_help = "Examples:\n  warren alter queue orders --argument x-message-ttl=60000 --dry-run\n  \
+        warren alter queue orders --argument x-dead-letter-exchange=failed --remove x-max-length\n  \
+        warren alter queue orders --forget-previous"
+    )]
+    Alter(VhostCommand<alter::AlteredObject>),
     /// Deletes an object
     #[command(
         after_help = "Examples:\n  warren delete queue orders --if-empty\n  warren delete vhost test --yes\n  \
@@ -205,7 +213,8 @@ pub(crate) enum ClientCommand {
     Export(definitions::Export),
     /// Imports definitions of Warren or RabbitMQ 3.x and 4.x, and reports the result for each object
     #[command(
-        after_help = "Examples:\n  warren import definitions.json --dry-run\n  warren import prod.json --vhost test"
+        after_help = "Examples:\n  warren import definitions.json --dry-run\n  warren import prod.json --vhost test\n  \
+        warren import definitions.json --update"
     )]
     Import(definitions::Import),
     /// Saves the definitions and messages of a running broker or cluster in a file
@@ -264,6 +273,7 @@ pub(crate) fn run(command: ClientCommand, mut program: Command) -> Result<(), Cl
         ClientCommand::Top(args) => watch::top(&args),
         ClientCommand::List(args) => list::run(&args),
         ClientCommand::Declare(args) | ClientCommand::Set(args) => declare::run(*args),
+        ClientCommand::Alter(args) => alter::run(args),
         ClientCommand::Delete(args) => delete::run(args),
         ClientCommand::Purge(args) => delete::purge(&args),
         ClientCommand::Pause(args) => delete::set_paused(&args, true),

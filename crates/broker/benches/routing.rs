@@ -77,6 +77,7 @@ fn declare(name: &str) -> Command {
         arguments: FieldTable::default(),
         owner: 1,
         restored_below: 0,
+        is_relaxed: false,
     }
 }
 

@@ -134,6 +134,26 @@ fn fill(command: &str, template: &str, fields: &[(&str, &str)]) -> Option<Comman
     Some(CommandLine { text: words.join(" "), steps: vec![step.collect()] })
 }
 
+/// Returns the `warren alter` command with these options, for the hint of an error.
+///
+/// Hints also go to the log, which escapes `"` and `\` with a further backslash. That would turn the quoting of a name
+/// such as `a';rm x;#` inside out, so a command that contains them is not advised. Nor is one with a backtick, which
+/// would seem to end it. The name precedes the options if it can, so that the operator can append `--dry-run`.
+pub(crate) fn alter_queue(
+    vhost: &str,
+    queue: &str,
+    options: impl Iterator<Item = (&'static str, String)>,
+) -> Option<String> {
+    let options = options.chain((vhost != "/").then(|| ("vhost", vhost.to_owned())));
+    let options: String =
+        options.map(|(name, value)| Some(format!(" --{name}={}", quote(&value)?))).collect::<Option<_>>()?;
+    let line = match quote(queue)? {
+        name if queue.starts_with('-') => format!("warren alter queue{options} -- {name}"),
+        name => format!("warren alter queue {name}{options}"),
+    };
+    (!line.contains(['"', '\\', '`'])).then_some(line)
+}
+
 /// Quotes one word for sh, bash, zsh and fish.
 ///
 /// Returns `None` if the word would not survive being shown, copied and pasted. Quotes do not protect a terminal from

@@ -75,6 +75,8 @@ pub struct Node {
     pub finalize_upgrade_after_s: u64,
     /// Default queue type that vhosts get when they are created without one; `None` means classic.
     pub default_queue_type: Option<&'static str>,
+    /// A quorum queue accepts a declaration of a classic queue with its name.
+    pub relaxed_redeclaration: bool,
     /// Set by `--temporary`. There is no key for it, because it lets administrators delete everything with one request.
     pub is_temporary: bool,
 }
@@ -93,6 +95,7 @@ impl Node {
             shards: section.number("shards", 0..=1024)?,
             finalize_upgrade_after_s: section.number("finalize_upgrade_after_s", 0..=31_536_000)?,
             default_queue_type: section.choice("default_queue_type", &queue_types)?,
+            relaxed_redeclaration: section.flag("relaxed_redeclaration"),
         })
     }
 }

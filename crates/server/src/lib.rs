@@ -20,7 +20,8 @@ mod shovels;
 mod start;
 
 pub use admin::control::{
-    ClusterAdmin, ClusterCommand, Control, ControlError, NO_CONNECTION, NewPassword, QueueSpec,
+    AlterationPreview, ClusterAdmin, ClusterCommand, Control, ControlError, NO_CONNECTION, NewPassword,
+    QueueSpec,
 };
 pub use admin::control::{
     ClusterResult, ClusterStatistics, ConnectionInfo, ConsumerInfo, QueueDetail, QueueInfo, QueueState,

@@ -383,7 +383,7 @@ impl Run {
         self.inject(Fault::Outage { loses_power: !self.setup.limits.is_sync_relaxed, ms: off_ms }).await;
         self.recover(lasting).await?;
         let after = self.definitions().await?;
-        self.model.check_policies(after["policies"].as_array()?);
+        self.model.check_policies(after["policies"].as_array()?, after["queues"].as_array()?);
         self.model.check(before == after, || {
             format!("a restart has changed the definitions: {before} became {after}")
         });

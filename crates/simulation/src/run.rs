@@ -1,6 +1,6 @@
 //! Executes the requests of a scenario. Its faults are in `faults`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -42,6 +42,8 @@ pub(crate) struct Run {
     pub(crate) dialogue_count: u64,
     calls: Vec<Call>,
     pub(crate) shovels: BTreeSet<(QueueId, QueueId)>,
+    /// The features of all requests to alter each queue.
+    alterations: BTreeMap<QueueId, Vec<Vec<Feature>>>,
     pub(crate) federations: Vec<Rc<Sites>>,
 }
 
@@ -76,6 +78,7 @@ impl Run {
             dialogue_count: 0,
             calls: Vec::new(),
             shovels: BTreeSet::new(),
+            alterations: BTreeMap::new(),
             federations: Vec::new(),
         }
     }
@@ -366,9 +369,12 @@ impl Run {
                 let bind = |exchange| {
                     (wire::bind(queue, exchange, true), Some((Fact::Bound(queue, exchange), true)))
                 };
+                // docs/guides/change-a-queue.md: "The queue accepts the previous arguments until its next change"
+                let is_accepted = self.alterations.get(&queue).is_none_or(|all| all.len() < 2);
                 self.administer(
                     spec.node % self.expected_nodes().end,
-                    [declare]
+                    is_accepted
+                        .then_some(declare)
                         .into_iter()
                         .chain(inlet.map(|method| (method, None)))
                         .chain(spec.bound_to.iter().copied().map(bind))
@@ -390,8 +396,24 @@ impl Run {
         }
     }
 
+    /// Replaces the arguments of the last alteration. Those of the queue's declaration stay.
+    fn alter(&mut self, node: NodeId, queue: QueueId, mut features: Vec<Feature>) {
+        let declared = &self.setup.queues[queue].features;
+        features.retain(|feature| !declared.iter().any(|other| wire::overlap(*feature, *other)));
+        let earlier = self.alterations.entry(queue).or_default();
+        let mut arguments = wire::keys(&earlier.concat(), "x-");
+        arguments.values_mut().for_each(|value| *value = Value::Null);
+        arguments.extend(wire::keys(&features, "x-"));
+        earlier.push(features.clone());
+        let body = json!({"arguments": arguments, "discard_messages": true});
+        self.call(node, "PATCH", format!("queues/%2F/q{queue}"), body, Some(Fact::Policy(queue, features)));
+    }
+
     fn execute_over_http(&mut self, op: &Op) {
         match *op {
+            Op::Policy { node, queue, ref features } if self.setup.altered_queues.contains(&queue) => {
+                self.alter(node, queue, features.clone());
+            }
             Op::Policy { node, queue, ref features } => {
                 let features = &self.setup.queues[queue].policy_with(features);
                 let (method, body) = if features.is_empty() {
@@ -535,7 +557,7 @@ impl Call {
         let is_job = path.contains("/messages/") || path.starts_with("undeliverable/");
         let has_reason = match status {
             200..300 => true,
-            400 => self.may_be_invalid || says("are running"),
+            400 => self.may_be_invalid || says("are running") || says("changed by another request"),
             404 => {
                 *method == "DELETE" || model.mentions_missing_queue(&format!("{path} {body}"), self.sent_ms)
             }

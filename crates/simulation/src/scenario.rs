@@ -33,6 +33,9 @@ pub(crate) struct Setup {
     /// Dead letters and jobs reach a queue through a fanout exchange of its own, so that any routing key works.
     #[serde(default)]
     pub(crate) has_inlets: bool,
+    /// For these queues, [`Op::Policy`] changes the arguments instead of a policy. The model expects the same effects.
+    #[serde(default)]
+    pub(crate) altered_queues: Vec<QueueId>,
     /// Each start of a node imports a file with a new exchange.
     #[serde(default)]
     pub(crate) has_definitions_file: bool,

@@ -117,11 +117,21 @@ pub(crate) fn consume(name: &str, tag: &str, queue: &QueueSpec, no_ack: bool) ->
 }
 
 pub(crate) fn policy(queue: QueueId, features: &[Feature]) -> serde_json::Value {
+    json!({"pattern": format!("^{}$", queue_name(queue)), "definition": keys(features, "")})
+}
+
+/// Returns the settings of these features as JSON, with a prefix before each key.
+pub(crate) fn keys(features: &[Feature], prefix: &str) -> serde_json::Map<String, serde_json::Value> {
     let keys = features.iter().flat_map(|feature| settings(*feature)).map(|(key, value)| match value {
-        Value::Str(text) => (key.to_owned(), json!(text)),
-        number => (key.to_owned(), json!(number.int())),
+        Value::Str(text) => (format!("{prefix}{key}"), json!(text)),
+        number => (format!("{prefix}{key}"), json!(number.int())),
     });
-    json!({"pattern": format!("^{}$", queue_name(queue)), "definition": serde_json::Map::from_iter(keys)})
+    keys.collect()
+}
+
+/// Whether two features use the same argument.
+pub(crate) fn overlap(one: Feature, other: Feature) -> bool {
+    settings(one).iter().any(|(key, _)| settings(other).iter().any(|(other_key, _)| key == other_key))
 }
 
 fn settings(feature: Feature) -> Vec<(&'static str, Value)> {

@@ -15,11 +15,12 @@ use super::refusals;
 pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 13] = [
+const SAME: [(&str, &str); 14] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
     ("default_queue_type", "node.default_queue_type"),
+    ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration", "node.relaxed_redeclaration"),
     ("heartbeat", "limits.heartbeat_s"),
     ("management.enabled", "management.enabled"),
     ("management.path_prefix", "management.path_prefix"),

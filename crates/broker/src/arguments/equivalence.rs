@@ -1,5 +1,6 @@
 //! Checks that a redeclaration is equivalent to the existing object.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -73,6 +74,39 @@ pub(crate) fn check_equivalence(
         QUEUE_TYPE => compare_property(QUEUE_TYPE, queue_type(current), queue_type(requested), object),
         name => compare_argument(name, current, requested, object),
     })
+}
+
+/// Returns the arguments with which a declaration of a classic queue is compared to a quorum queue under relaxed checks.
+/// The quorum queue's own value stands in for each argument that is not checked (RabbitMQ: Quorum Queues, Relaxed Property
+/// Equivalence). Returns `None` for other queue types.
+pub(crate) fn relaxed_arguments(current: &FieldTable, requested: &FieldTable) -> Option<FieldTable> {
+    const CHECKED: [&str; 7] = [
+        "x-dead-letter-exchange",
+        "x-dead-letter-routing-key",
+        "x-expires",
+        "x-max-length",
+        "x-max-length-bytes",
+        "x-single-active-consumer",
+        "x-message-ttl",
+    ];
+    if queue_type(current) != "quorum" || queue_type(requested) != "classic" {
+        return None;
+    }
+    let checked = queue_arguments().map(|it| (it.name, it.is_own_argument || CHECKED.contains(&it.name)));
+    let values = checked.filter_map(|(name, is_checked)| {
+        let value = if is_checked { requested } else { current }.inner().get(name)?;
+        Some((name.into(), value.clone()))
+    });
+    Some(values.collect::<BTreeMap<_, _>>().into())
+}
+
+/// Whether two tables have the same value for an argument, or both lack it.
+pub(crate) fn is_same_argument(name: &str, one: &FieldTable, other: &FieldTable) -> bool {
+    match (one.inner().get(name), other.inner().get(name)) {
+        _ if name == QUEUE_TYPE => queue_type(one) == queue_type(other),
+        (Some(one), Some(other)) => is_equal(one, other),
+        (one, other) => one == other,
+    }
 }
 
 fn queue_type(arguments: &FieldTable) -> String {

@@ -20,7 +20,9 @@ mod value;
 pub(crate) use deduplication::has_deduplication;
 pub(crate) use delivery_limits::key_without_rate;
 pub use delivery_limits::{DeliveryLimits, Rate};
-pub(crate) use equivalence::{check_equivalence, compare_argument, compare_property};
+pub(crate) use equivalence::{
+    check_equivalence, compare_argument, compare_property, is_same_argument, relaxed_arguments,
+};
 pub use keys::{KeySettings, MessageKey};
 pub use partition::{PARTITION_INDEX, Partition};
 pub use producers::{ProducerSettings, SequenceMode};

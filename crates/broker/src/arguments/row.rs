@@ -148,6 +148,13 @@ impl Setting {
         self.policy_error.map(|_| self.name.trim_start_matches("x-"))
     }
 
+    /// Whether `warren alter` can change this argument of an existing queue. A running queue follows its policy, so it can
+    /// follow the same change of an argument.
+    #[must_use]
+    pub fn is_alterable(&self) -> bool {
+        self.argument().is_some() && self.policy_key().is_some() && self.objects != Objects::Exchanges
+    }
+
     /// Checks this argument of a declaration, if it is present.
     pub(crate) fn check_argument(&self, arguments: &FieldTable, object: &str) -> Result<(), AmqpError> {
         if self.is_own_argument {

@@ -71,6 +71,7 @@ pub use migration::MigrationState;
 pub use operators::browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, is_before_ends,
 };
+pub use operators::forecast::{BacklogLimits, Forecast};
 pub use operators::image::{QueueImage, Unfinished};
 pub use operators::obstacles::{LastReader, MostRequeued, Obstacles, SlowestConsumer, WaitReason};
 pub use operators::operations::{Operation, OperationResult};

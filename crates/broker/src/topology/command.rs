@@ -82,16 +82,19 @@ pub enum Command {
         owner: ConnectionId,
         /// Raises [`QueueEntry::restored_below`](super::QueueEntry::restored_below), also of an existing stream.
         restored_below: u64,
+        /// An existing quorum queue accepts a declaration of a classic one (`node.relaxed_redeclaration`).
+        is_relaxed: bool,
     },
-    /// Unused, and always refused; see [`Self::DeleteQueueById`]. It only keeps its place in the format.
-    DeleteQueue {
+    /// Replaces the arguments of a queue, if they are still the `expected` ones. No effect if it has the new ones already.
+    AlterQueue {
         vhost: String,
         name: String,
-        owner: ConnectionId,
-        if_unused: bool,
-        consumers: u32,
-        if_empty: bool,
-        messages: u64,
+        #[serde(with = "field_table")]
+        expected: FieldTable,
+        #[serde(with = "field_table")]
+        arguments: FieldTable,
+        /// From now on, only declarations with the current arguments are accepted.
+        forgets_previous: bool,
     },
     /// Finds a queue for consume, get or purge. Fails if it does not exist or another connection owns it.
     CheckQueue { vhost: String, name: String, owner: ConnectionId },
@@ -198,6 +201,7 @@ impl Command {
             arguments: FieldTable::default(),
             owner: 1,
             restored_below: 0,
+            is_relaxed: false,
         }
     }
 }
@@ -209,6 +213,8 @@ pub struct Outcome {
     pub queue: Option<Arc<QueueEntry>>,
     /// Whether the command created the object.
     pub created: bool,
+    /// Whether a declaration was accepted only because it has the queue's previous arguments.
+    pub has_previous_arguments: bool,
     /// Whether the settings of a vhost, which include its limits, were changed or deleted with it.
     pub affects_vhost_settings: bool,
     /// Changes of rows to persist, in order.

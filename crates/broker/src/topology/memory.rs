@@ -111,6 +111,9 @@ fn addition_of<'a>(topology: &'a Topology, command: &Command) -> Option<(&'a Vho
         | Command::Bind { vhost, arguments, .. } => {
             Some((topology.vhosts.get(vhost.as_str())?, arguments_bytes(arguments)))
         }
+        Command::AlterQueue { vhost, expected, arguments, .. } if expected != arguments => {
+            Some((topology.vhosts.get(vhost.as_str())?, arguments_bytes(arguments)))
+        }
         Command::MqttSession(command) => {
             let (vhost, id) = (topology.vhosts.get(command.vhost.as_str())?, &command.client_id);
             let entries = match &command.action {
@@ -130,7 +133,8 @@ fn addition_of<'a>(topology: &'a Topology, command: &Command) -> Option<(&'a Vho
 
 /// The settings of a queue contain copies of its arguments.
 pub(super) fn queue_bytes(queue: &QueueEntry) -> usize {
-    QUEUE_BYTES + queue.name.len() + 2 * arguments_bytes(&queue.arguments)
+    let previous = queue.previous_arguments.as_ref().map_or(0, |previous| arguments_bytes(&previous.0));
+    QUEUE_BYTES + queue.name.len() + 2 * arguments_bytes(&queue.arguments) + previous
 }
 
 /// Includes the internal queues that follow from the declaration, so the result never changes.

@@ -6,6 +6,7 @@
 //! - `vhost_queues`: queues in which vhosts keep undeliverable messages
 //! - `memory`: estimates and limits the memory for the objects of a vhost
 //! - `vhost`, `users`, `exchanges`, `queues`, `bindings`, `vhost_parameters`: one kind of object each
+//! - `alteration`: changes the arguments of an existing queue
 //! - `mqtt_sessions`: client IDs and subscriptions of MQTT, with their queues
 //! - `federation`: the links that follow from policies and upstreams
 //! - `permissions`: permissions of users in vhosts
@@ -21,6 +22,7 @@
 //! - `effort`: which commands are quick even in a large vhost
 //! - `errors`: errors shared by several commands
 
+mod alteration;
 mod bindings;
 mod command;
 mod effort;
@@ -61,6 +63,7 @@ use crate::rights::{Permission, TopicPermission};
 use crate::role::QueueRole;
 use crate::versions::{self, ClusterVersion};
 
+pub use alteration::{Alteration, ArgumentChange, PreviousArguments, fingerprint};
 pub use command::{Command, Destination, Outcome};
 pub use errors::without_line_breaks;
 pub use exchanges::ExchangeEntry;
@@ -75,7 +78,7 @@ pub use mqtt_sessions::{
 };
 pub use policies::MatchedObject;
 pub use queue_migration::MigrationState;
-pub use queues::{QueueEntry, RequestingNode};
+pub use queues::{QueueDifference, QueueEntry, RequestingNode};
 pub use restore::RestoreError;
 pub use route::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 pub use routing_cost::RoutingGrowth;
@@ -242,6 +245,7 @@ impl Topology {
                 arguments,
                 owner,
                 restored_below,
+                is_relaxed,
                 ..
             } => {
                 let exclusive = exclusive.then_some(owner);
@@ -252,13 +256,17 @@ impl Topology {
                     auto_delete,
                     arguments,
                     restored_below,
+                    is_relaxed,
                 };
                 let name = declaration.clean_name(name)?;
                 self.change_objects(&vhost, |vhost, queues| {
                     vhost.declare_queue(&name, declaration, requesting_node, queues)
                 })
             }
-            Command::DeleteQueue { .. } => Err(precondition_failed("queues can only be deleted by ID")),
+            Command::AlterQueue { vhost, name, expected, arguments, forgets_previous } => self
+                .change_objects(&vhost, |vhost, queues| {
+                    alteration::alter_queue(vhost, &name, (&expected, &arguments), forgets_previous, queues)
+                }),
             Command::PauseQueue { vhost, name, paused } => {
                 self.change_objects(&vhost, |vhost, queues| vhost.pause_queue(&name, paused, queues))
             }

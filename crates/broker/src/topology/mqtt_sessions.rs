@@ -522,5 +522,6 @@ fn declaration(subscription: &Subscription, connection: ConnectionId, expiry_s: 
         auto_delete: false,
         arguments,
         restored_below: 0,
+        is_relaxed: false,
     }
 }

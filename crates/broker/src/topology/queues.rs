@@ -7,12 +7,17 @@ use warren_protocol::error::{AmqpError, precondition_failed};
 use warren_protocol::reply_code::ReplyCode;
 use warren_protocol::translation::MqttQueue;
 
+use super::alteration::{Alteration, hint_for};
 use super::errors::without_line_breaks;
 use super::group_load::GroupLoad;
 use super::memory::queue_bytes;
 use super::vhost::Vhost;
-use super::{Change, ExchangeEntry, MigrationState, Outcome, Row, errors};
-use crate::arguments::{QueueSettings, QueueType, check_equivalence, compare_property, describe_object};
+use super::{
+    Change, Command, ExchangeEntry, MigrationState, Outcome, PreviousArguments, Row, Topology, errors,
+};
+use crate::arguments::{
+    QueueSettings, QueueType, check_equivalence, compare_property, describe_object, relaxed_arguments,
+};
 use crate::exchange::Hop;
 use crate::ids::{
     ConnectionId, FIRST_NODE, GroupId, Home, MailboxLayout, NodeId, QueueId, TargetQueue, group_of,
@@ -49,8 +54,10 @@ pub struct QueueEntry {
     pub exclusive: Option<ConnectionId>,
     /// Whether the queue is deleted with its last consumer.
     pub auto_delete: bool,
-    /// The arguments as declared.
+    /// The arguments as declared, or as an operator has changed them since.
     pub arguments: FieldTable,
+    /// Present while declarations may also have the arguments from before the last change.
+    pub previous_arguments: Option<Arc<PreviousArguments>>,
     /// The parsed arguments, combined with the policies that apply.
     pub settings: QueueSettings,
     /// What the queue is for.
@@ -138,6 +145,7 @@ impl QueueEntry {
             exclusive: self.exclusive,
             auto_delete: self.auto_delete,
             arguments: self.arguments.clone(),
+            previous_arguments: self.previous_arguments.as_deref().cloned(),
             home: queues.persisted_home(self.home),
             paused: self.paused,
             restored_below: self.restored_below,
@@ -176,21 +184,81 @@ impl QueueEntry {
         }
     }
 
-    fn check_equivalence(&self, declaration: &QueueDeclaration) -> Result<(), AmqpError> {
+    /// Returns this queue with other arguments, if they are valid. A row with invalid ones could not be restored.
+    pub(super) fn with_arguments(&self, arguments: FieldTable) -> Result<Self, AmqpError> {
+        let settings = QueueSettings::parse(&arguments, &self.name, &self.vhost)?;
+        Ok(Self { arguments, settings, ..self.clone() }.with_policy(self.effective_policy.clone()))
+    }
+
+    /// Checks a declaration of this queue. Returns whether it matches only the previous arguments.
+    fn check_redeclaration(self: &Arc<Self>, declaration: &QueueDeclaration) -> Result<bool, AmqpError> {
         if self.exclusive != declaration.exclusive {
             return Err(errors::queue_is_locked(&self.name, &self.vhost));
         }
         let object = describe_object("queue", &self.name, &self.vhost);
-        compare_property("durable", self.durable, declaration.is_durable(), &object)
-            .and_then(|()| {
-                compare_property("auto_delete", self.auto_delete, declaration.auto_delete, &object)
-            })
-            .and_then(|()| check_equivalence(&self.arguments, &declaration.arguments, &object))
-            .map_err(|error| error.about_queue(&self.name))
+        let relax =
+            |own| declaration.is_relaxed.then(|| relaxed_arguments(own, &declaration.arguments)).flatten();
+        let relaxed = relax(&self.arguments);
+        if relaxed.is_none() {
+            compare_property("durable", self.durable, declaration.is_durable(), &object)
+                .and_then(|()| {
+                    compare_property("auto_delete", self.auto_delete, declaration.auto_delete, &object)
+                })
+                .map_err(|error| error.about_queue(&self.name))?;
+        }
+        let declared = relaxed.as_ref().unwrap_or(&declaration.arguments);
+        let Err(error) = check_equivalence(&self.arguments, declared, &object) else { return Ok(false) };
+        if let Some(PreviousArguments(previous)) = self.previous_arguments.as_deref()
+            && check_equivalence(previous, relax(previous).as_ref().unwrap_or(declared), &object).is_ok()
+        {
+            return Ok(true);
+        }
+        Err(error.with_hint(hint_for(self, declared)).about_queue(&self.name))
+    }
+}
+
+/// The difference between an existing queue and a declaration.
+#[derive(Debug)]
+pub struct QueueDifference {
+    /// The change that makes the queue match, or why there is none.
+    pub alteration: Result<Alteration, AmqpError>,
+    /// The error for the declaration, as if the queue had no previous arguments. Some differences cause none.
+    pub refusal: Option<AmqpError>,
+}
+
+impl QueueDifference {
+    /// Compares a [`Command::DeclareQueue`] with the existing queue. Returns `None` if there is no queue or no difference.
+    #[must_use]
+    pub fn find(topology: &Topology, command: &Command) -> Option<Self> {
+        let Command::DeclareQueue { vhost, name, generated, durable, auto_delete, arguments, .. } = command
+        else {
+            return None;
+        };
+        let queue = topology.queue(vhost, name)?;
+        let (generated, durable, auto_delete) = (*generated, *durable, *auto_delete);
+        let declaration = QueueDeclaration {
+            generated,
+            durable,
+            auto_delete,
+            arguments: arguments.clone(),
+            ..Default::default()
+        };
+        let declaration =
+            declaration.with_default_type(topology.vhost_settings(vhost)?.default_queue_type.as_deref());
+        let refusal_by = |queue: &QueueEntry| {
+            Arc::new(QueueEntry { previous_arguments: None, ..queue.clone() })
+                .check_redeclaration(&declaration)
+                .err()
+        };
+        let alteration = Alteration::to_match(queue, &declaration.arguments)
+            .and_then(|alteration| refusal_by(&alteration.after).map_or(Ok(alteration), Err));
+        let is_same = alteration.as_ref().is_ok_and(|it| it.after.arguments == queue.arguments);
+        (!is_same).then(|| Self { alteration, refusal: refusal_by(queue) })
     }
 }
 
 /// Arguments of `queue.declare`.
+#[derive(Default)]
 pub(super) struct QueueDeclaration {
     pub(super) generated: bool,
     pub(super) durable: bool,
@@ -198,6 +266,7 @@ pub(super) struct QueueDeclaration {
     pub(super) auto_delete: bool,
     pub(super) arguments: FieldTable,
     pub(super) restored_below: u64,
+    pub(super) is_relaxed: bool,
 }
 
 impl QueueDeclaration {
@@ -263,13 +332,17 @@ impl Vhost {
     ) -> Result<Outcome, AmqpError> {
         let declaration = declaration.with_default_type(self.settings.default_queue_type.as_deref());
         if let Some(existing) = self.queues.get(name) {
-            existing.check_equivalence(&declaration)?;
+            let has_previous_arguments = existing.check_redeclaration(&declaration)?;
             if declaration.restored_below > existing.restored_below {
                 let queue =
                     QueueEntry { restored_below: declaration.restored_below, ..QueueEntry::clone(existing) };
                 return Ok(self.change_queue(queue, queues));
             }
-            return Ok(Outcome { queue: Some(Arc::clone(existing)), ..Outcome::default() });
+            return Ok(Outcome {
+                queue: Some(Arc::clone(existing)),
+                has_previous_arguments,
+                ..Outcome::default()
+            });
         }
         let mut settings = declaration.settings(name, &self.name)?;
         self.check_queue_limit(name)?;
@@ -337,17 +410,16 @@ impl Vhost {
         expires_ms: i64,
         queues: &mut Queues,
     ) -> Result<Outcome, AmqpError> {
-        let old = Arc::clone(self.queue(name)?);
-        let mut queue = QueueEntry::clone(&old);
-        queue.arguments.insert("x-expires".into(), AMQPValue::LongLongInt(expires_ms));
-        // A row with invalid arguments could not be restored.
-        QueueSettings::parse(&queue.arguments, name, &self.name)?;
-        self.object_bytes = self.object_bytes + queue_bytes(&queue) - queue_bytes(&old);
-        Ok(self.change_queue(queue.with_policy(old.effective_policy.clone()), queues))
+        let old = self.queue(name)?;
+        let mut arguments = old.arguments.clone();
+        arguments.insert("x-expires".into(), AMQPValue::LongLongInt(expires_ms));
+        Ok(self.change_queue(old.with_arguments(arguments)?, queues))
     }
 
-    fn change_queue(&mut self, queue: QueueEntry, queues: &mut Queues) -> Outcome {
+    pub(super) fn change_queue(&mut self, queue: QueueEntry, queues: &mut Queues) -> Outcome {
         let queue = Arc::new(queue);
+        let old_bytes = self.queues.get(&queue.name).map_or(0, |old| queue_bytes(old));
+        self.object_bytes = self.object_bytes + queue_bytes(&queue) - old_bytes;
         self.replace_queue(&queue);
         queues.insert(&queue);
         let outcome = Outcome::of(queue.row(queues).map(Change::Put));
@@ -487,6 +559,7 @@ impl Queues {
             exclusive: None,
             auto_delete: false,
             arguments: FieldTable::default(),
+            previous_arguments: None,
             settings: QueueSettings::default(),
             effective_policy: None,
             role: QueueRole::Declared,

@@ -16,7 +16,7 @@ use crate::role::QueueRole;
 use crate::shovel::{Component, ParameterSpec};
 use crate::versions::ClusterVersion;
 
-use super::{Destination, MigrationState, SessionState, UserLimits, VhostSettings};
+use super::{Destination, MigrationState, PreviousArguments, SessionState, UserLimits, VhostSettings};
 
 /// Version of a row's value and of a change.
 const VERSION: u8 = 1;
@@ -86,6 +86,7 @@ pub enum Row {
         auto_delete: bool,
         #[serde(with = "field_table")]
         arguments: FieldTable,
+        previous_arguments: Option<PreviousArguments>,
         home: Option<Home>,
         paused: bool,
         restored_below: u64,

@@ -18,6 +18,7 @@ struct Row {
     argument: Option<&'static str>,
     policy_key: Option<&'static str>,
     operator_policy: bool,
+    alterable: bool,
     objects: &'static [&'static str],
     queue_types: Vec<&'static str>,
     #[serde(rename = "type")]
@@ -36,6 +37,7 @@ impl Row {
             argument: setting.argument(),
             policy_key: setting.policy_key(),
             operator_policy: setting.merge.is_some(),
+            alterable: setting.is_alterable(),
             objects: match setting.objects {
                 Objects::Queues => &["queues"],
                 Objects::Exchanges => &["exchanges"],

@@ -65,7 +65,7 @@ async fn reset(
     read_body(request).await?;
     let users = broker.initial["users"].as_array().into_iter().flatten();
     let users: Vec<_> = users.filter_map(|user| user["name"].as_str()).collect();
-    let import = definitions::import(&api.control, &broker.initial, None, Mode::Import);
+    let import = definitions::import(&api.control, &broker.initial, None, Mode::Import, None);
     let report = broker.testing.reset(&users, import).await?.map_err(ApiError::unavailable)?;
     if let Some(object) = report.failed().next() {
         return Err(ApiError::unavailable(format!("the reset is incomplete, repeat it: {object}")));

@@ -57,7 +57,7 @@ impl StartImport {
     async fn import_files(&mut self, files: Vec<Value>) {
         for file in files {
             self.control.cluster().wait_for_majority().await;
-            match import_to(Target::Start(self), &file, None).await {
+            match import_to(Target::Start(self), &file, None, None).await {
                 Ok(report) => report.objects.into_iter().for_each(|object| self.record(object)),
                 Err(error) => tracing::error!(error, "importing the definitions failed"),
             }

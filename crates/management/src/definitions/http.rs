@@ -14,6 +14,7 @@ use super::boundary::Boundary;
 use super::export::{export, export_vhost};
 use super::import::{Mode, import, parse};
 use super::report::ImportReport;
+use super::updates::Update;
 use crate::http::{Administrator, Api, ApiError, ApiResult, Parameters, read_body, reply};
 
 /// Maximum number of failed objects in the reason of an error. The report contains all of them.
@@ -57,7 +58,10 @@ async fn import_file(
     let content_type = request.headers().get(CONTENT_TYPE).cloned();
     let content_type = content_type.as_ref().and_then(|content_type| content_type.to_str().ok());
     let (file, redirect) = read_upload(content_type, read_body(request).await?).await?;
-    let report = import(&caller.control, &file, only, mode).await.map_err(ApiError::bad_request)?;
+    let update =
+        Update { control: &caller.control, is_loss_confirmed: parameters.is_set("discard_messages") };
+    let update = parameters.is_set("update").then_some(update);
+    let report = import(&caller.control, &file, only, mode, update).await.map_err(ApiError::bad_request)?;
     match mode {
         Mode::Import => {
             tracing::info!(caller = caller.name(), counts = ?report.counts, "definitions imported");

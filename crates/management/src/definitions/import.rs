@@ -14,8 +14,9 @@ use warren_server::{Control, ControlError};
 use super::at_start::StartImport;
 use super::boundary::{Boundary, BoundaryCheck};
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
-use super::section::{BINDING, SECTIONS, Section, unknown_keys};
+use super::section::{BINDING, QUEUE, SECTIONS, Section, unknown_keys};
 use super::step::{Context, ImportStep};
+use super::updates::Update;
 
 /// Number of objects that are imported concurrently, so that one log sync serves many of them.
 const BATCH_SIZE: usize = 256;
@@ -45,12 +46,13 @@ pub async fn import(
     file: &Value,
     only: Option<Boundary<'_>>,
     mode: Mode,
+    update: Option<Update<'_>>,
 ) -> Result<ImportReport, String> {
     if mode == Mode::Import {
-        return import_to(Target::Node(control.clone()), file, only).await;
+        return import_to(Target::Node(control.clone()), file, only, update).await;
     }
     let copy = Topology::restore(MailboxLayout::single_node(1), control.topology().rows().into_iter());
-    dry_run(&mut copy.map_err(|error| error.to_string())?, file, only).await
+    import_to(Target::Copy(&mut copy.map_err(|error| error.to_string())?), file, only, update).await
 }
 
 /// Like [`import`], but changes only a topology that no node uses. It never has to wait.
@@ -62,13 +64,14 @@ pub async fn dry_run(
     file: &Value,
     only: Option<Boundary<'_>>,
 ) -> Result<ImportReport, String> {
-    import_to(Target::Copy(copy), file, only).await
+    import_to(Target::Copy(copy), file, only, None).await
 }
 
 pub(super) async fn import_to(
     mut target: Target<'_>,
     file: &Value,
     only: Option<Boundary<'_>>,
+    update: Option<Update<'_>>,
 ) -> Result<ImportReport, String> {
     let file = sections(file)?;
     let check = only.map(|boundary| target.read(|topology| BoundaryCheck::new(boundary, topology)));
@@ -79,6 +82,7 @@ pub(super) async fn import_to(
     let mut report = ImportReport { dry_run: matches!(target, Target::Copy(_)), ..ImportReport::default() };
     let version = ["rabbitmq_version", "rabbit_version"].iter().find_map(|key| file.get(*key)?.as_str());
     let version = version.unwrap_or_default();
+    let mut updates = Vec::new();
     for section in SECTIONS {
         let Some(objects) = file.get(section.key).and_then(Value::as_array) else { continue };
         if target_vhost.is_some() && !section.is_per_vhost {
@@ -94,10 +98,19 @@ pub(super) async fn import_to(
         for objects in objects.chunks(BATCH_SIZE) {
             let mut steps = section.steps(objects, context);
             steps.iter_mut().for_each(|step| step.review(check.as_ref()));
+            target.read(|topology| match update {
+                Some(_) => updates.extend(steps.extract_if(.., |step| step.difference(topology).is_some())),
+                None => steps.iter_mut().for_each(|step| step.skip_if_different(topology)),
+            });
             for reported in target.apply(steps, section.kind).await {
                 report.add(reported);
             }
         }
+    }
+    // Queues are altered last, because their dead letters may need the exchanges and bindings of the same file.
+    for (mut step, update) in updates.into_iter().zip(update.into_iter().cycle()) {
+        step.prepare_update(update, &target.read(Topology::clone)).await;
+        target.apply(vec![step], QUEUE).await.into_iter().for_each(|reported| report.add(reported));
     }
     for key in unknown_keys(file) {
         report.add(report_section(key, ImportOutcome::Failed, "unknown section"));
@@ -244,6 +257,7 @@ pub(super) fn report_step(
         // Like RabbitMQ, the import continues without the binding.
         Err(ControlError::NotFound(reason)) if kind == BINDING => (ImportOutcome::Skipped, Some(reason)),
         Err(error) => (ImportOutcome::Failed, Some(error.to_string())),
+        Ok(_) if step.update.is_some() => (ImportOutcome::Imported, step.update),
         Ok(_) if notes.is_some() => (ImportOutcome::Adapted, notes),
         Ok(is_new) if step.is_declaration && !is_new => (ImportOutcome::Unchanged, None),
         Ok(_) => (ImportOutcome::Imported, None),

@@ -23,6 +23,7 @@ mod report;
 mod section;
 mod settings;
 mod step;
+mod updates;
 mod users;
 mod vhosts;
 
@@ -33,3 +34,4 @@ pub use export::{export_with_passwords, limits_parameter, policy_parameter, vhos
 pub use http::routes;
 pub use import::{Mode, dry_run, import, read};
 pub use report::{ImportCounts, ImportOutcome, ImportReport, ReportedObject};
+pub use updates::Update;

@@ -62,6 +62,7 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
         arguments,
         owner: NO_CONNECTION,
         restored_below,
+        is_relaxed: false,
     }))
 }
 

@@ -33,7 +33,7 @@ pub struct ReportedObject {
     pub name: String,
     /// The result.
     pub outcome: ImportOutcome,
-    /// The reason, if the object differs from the file.
+    /// The reason if the object differs from the file, or the changes of an existing queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// For users, permissions, shovels and the like: the access that they give, or the restriction that they set.

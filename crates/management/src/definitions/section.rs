@@ -23,7 +23,8 @@ pub(super) struct Section {
     parser: Parser,
 }
 
-/// The type of bindings in reports.
+/// The types of queues and bindings in reports.
+pub(super) const QUEUE: &str = "queue";
 pub(super) const BINDING: &str = "binding";
 
 /// All sections in import order. Policies come before queues and exchanges, so that new objects need no later
@@ -38,7 +39,7 @@ pub(super) const SECTIONS: &[Section] = &[
     Section::global("global_parameters", "global parameter", settings::global_parameter),
     Section::per_vhost("policies", "policy", settings::policy),
     Section::per_vhost("exchanges", "exchange", objects::exchange),
-    Section::per_vhost("queues", "queue", objects::queue),
+    Section::per_vhost("queues", QUEUE, objects::queue),
     Section::per_vhost("bindings", BINDING, objects::binding),
     Section { includes: |object| Component::of_json(object).is_some(), ..PARAMETERS },
 ];

@@ -24,6 +24,8 @@ pub(super) struct ImportStep {
     pub(super) is_declaration: bool,
     /// How the new object will differ from the file.
     pub(super) notes: Vec<String>,
+    /// How an existing queue is changed to match the file.
+    pub(super) update: Option<String>,
     /// Why the object is not imported. It has no commands then.
     pub(super) refusal: Option<(ImportOutcome, String)>,
     /// The access that the object gives.

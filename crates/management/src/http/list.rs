@@ -38,6 +38,14 @@ impl Parameters {
     pub fn is_set(&self, name: &str) -> bool {
         self.get(name) == Some("true")
     }
+
+    /// Returns whether each parameter has one of these names, and is `true` or `false`.
+    #[must_use]
+    pub fn are_flags_among(&self, names: &[&str]) -> bool {
+        self.0
+            .iter()
+            .all(|(name, value)| names.contains(&name.as_str()) && matches!(value.as_str(), "true" | "false"))
+    }
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Parameters {

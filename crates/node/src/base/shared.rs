@@ -193,7 +193,15 @@ impl Shared {
     ///
     /// # Errors
     /// If the topology rejects the command; 541 if the node is stopping.
-    pub async fn apply(&self, user: &str, command: topology::Command) -> Result<AppliedCommand, AmqpError> {
+    pub async fn apply(
+        &self,
+        user: &str,
+        mut command: topology::Command,
+    ) -> Result<AppliedCommand, AmqpError> {
+        // The command carries this setting, because it must have the same effect on nodes with another configuration.
+        if let topology::Command::DeclareQueue { is_relaxed, .. } = &mut command {
+            *is_relaxed = self.config.node.relaxed_redeclaration;
+        }
         self.topology().check_request(&command, self.vhost_bytes_max())?;
         self.check_no_half_messages(&command).await?;
         self.admit_declaration(&command)?;

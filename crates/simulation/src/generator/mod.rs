@@ -41,7 +41,31 @@ struct Generator {
 pub(crate) fn generate(seed: u64) -> Scenario {
     let mut generator = new_generator(seed, usize::MAX, seed.is_multiple_of(3));
     let ops = generator.all_ops();
-    Scenario { setup: generator.setup, ops }
+    let mut setup = generator.setup;
+    if generator.random.one_in(2) {
+        setup.altered_queues =
+            (0..setup.queues.len()).filter(|queue| can_be_altered(&setup, &ops, *queue)).collect();
+    }
+    Scenario { setup, ops }
+}
+
+/// Whether arguments can stand in for a queue's policies. The queue must last, because its policy would outlive it.
+fn can_be_altered(setup: &Setup, ops: &[Op], queue: QueueId) -> bool {
+    let needs_policy = |feature: &Feature| {
+        matches!(
+            feature,
+            Feature::AutoDelete | Feature::Priorities | Feature::Replicated | Feature::DeadLetterKeyBytes(_)
+        )
+    };
+    let spec = &setup.queues[queue];
+    (spec.kind == QueueType::Quorum || spec.kind == QueueType::Classic && setup.nodes == 1)
+        && !setup.limits.is_sync_relaxed
+        && !spec.features.iter().any(needs_policy)
+        && !ops.iter().any(|op| match op {
+            Op::Delete { queue: of, .. } | Op::DeleteOwn { queue: of, .. } => *of == queue,
+            Op::Policy { queue: of, features, .. } => *of == queue && features.iter().any(needs_policy),
+            _ => false,
+        })
 }
 
 /// Makes a scenario for one node without faults. Two bytes choose the setup, and each further three a request and its
@@ -98,6 +122,7 @@ fn new_generator(seed: u64, nodes_max: usize, is_strict: bool) -> Generator {
         clients: Vec::new(),
         restarts_at_end: random.one_in(2),
         has_inlets: swarm.is_on("inlets"),
+        altered_queues: Vec::new(),
         has_definitions_file: swarm.is_on("definitions file"),
         head_start: (nodes > 1 && random.one_in(4))
             .then(|| (random.below(nodes as u64) as NodeId, random.pick(&[10, 1000, 12_000]))),

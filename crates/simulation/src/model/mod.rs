@@ -351,10 +351,20 @@ impl Model {
         self.drain_began = now();
     }
 
-    /// Takes the list `policies` of the exported definitions.
-    pub(crate) fn check_policies(&mut self, policies: &[serde_json::Value]) {
+    /// Takes the lists `policies` and `queues` of the exported definitions.
+    pub(crate) fn check_policies(&mut self, policies: &[serde_json::Value], queues: &[serde_json::Value]) {
         for queue in 0..self.setup.queues.len() {
             let Some(features) = self.history.certain_policy(queue, now()) else { continue };
+            if self.setup.altered_queues.contains(&queue) {
+                let found =
+                    queues.iter().find(|it| it["name"] == wire::queue_name(queue)).map(|it| &it["arguments"]);
+                let has_all = wire::keys(features, "x-")
+                    .iter()
+                    .all(|(key, value)| found.is_some_and(|it| it[key] == *value));
+                let problem = format!("a queue has the arguments {found:?}, without {features:?}");
+                self.require(Rule::AlterationIsStored, has_all, || problem);
+                continue;
+            }
             let wanted = (!features.is_empty()).then(|| wire::policy(queue, features)["definition"].take());
             let found = policies.iter().find(|policy| policy["name"] == format!("p{queue}"));
             let found = found.map(|policy| policy["definition"].clone());

@@ -26,7 +26,7 @@ macro_rules! names {
 }
 
 names! { Rule:
-    AlarmBudget, AutoDelete, BackupAddsUp, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
+    AlarmBudget, AlterationIsStored, AutoDelete, BackupAddsUp, BlockedQueuesContinue, CommitIsAtomic, ConnectionsLast, Conservation,
     ConsumerTimeout, ConsumersGetMessages, Content, CopyIsComplete, Credit, DeathHasReason, DelayIsKept, DelayIsOnTime,
     DeletedTargetKeepsResult,
     DeliveryCount, DeliveryLimit, DrainFindsMessages, ExclusiveQueue, Expiry, FailoverIsQuick,

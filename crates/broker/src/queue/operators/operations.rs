@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use serde::{Deserialize, Serialize};
 
+use super::forecast::{BacklogLimits, Forecast, forecast};
 use crate::arguments::StreamStart;
 use crate::named::{Action, Resolution};
 use crate::queue::core::Core;
@@ -43,6 +44,8 @@ pub enum Operation {
     Check(String),
     /// A job is about to move these delayed messages, which it has claimed. It must wait for the result.
     PrepareMove(Vec<u64>),
+    /// Count the messages that these limits would remove at once.
+    Forecast(BacklogLimits),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -60,6 +63,7 @@ pub enum OperationResult {
     Groups(Vec<GroupInfo>),
     Tenants(Vec<TenantInfo>),
     Producers(Vec<ProducerInfo>),
+    Forecast(Forecast),
 }
 
 pub(in crate::queue) fn execute(
@@ -114,6 +118,7 @@ pub(in crate::queue) fn execute(
         }
         Operation::Check(_) => half_messages::check_now(core, records, effects),
         Operation::PrepareMove(seqs) => waiting::prepare_move(core, seqs),
+        Operation::Forecast(limits) => Result::Forecast(forecast(core, limits, now_ms)),
     })
 }
 

@@ -34,8 +34,7 @@ impl Sizes {
             let alive = u64::from(segment.alive());
             let persistent = proportion(alive, u64::from(segment.persistent()), u64::from(segment.span()));
             sizes.persistent.0 += persistent;
-            let (measured_count, measured_bytes) = segment.measure();
-            let bytes = proportion(measured_bytes, alive, measured_count.into());
+            let bytes = body_bytes(segment);
             sizes.ready_bytes += ready_bytes(segment, states, bytes);
             sizes.bytes += bytes;
             sizes.persistent.1 += proportion(bytes, persistent, alive);
@@ -60,11 +59,21 @@ impl Sizes {
     }
 }
 
+/// Whether all messages of a segment are ready, and none has been delivered.
+pub(super) fn is_undelivered(states: &MessageStates, segment: &Segment) -> bool {
+    segment.first() >= states.cursor(segment.first())
+        && states.withheld().range(segment.first()..segment.end()).next().is_none()
+}
+
+/// Returns the size of all unsettled bodies in a segment.
+pub(super) fn body_bytes(segment: &Segment) -> u64 {
+    let (measured_count, measured_bytes) = segment.measure();
+    proportion(measured_bytes, segment.alive().into(), measured_count.into())
+}
+
 /// Returns the part of `bytes`, the size of all unsettled bodies, that belongs to ready messages.
 fn ready_bytes(segment: &Segment, states: &MessageStates, bytes: u64) -> u64 {
-    let are_undelivered = segment.first() >= states.cursor(segment.first())
-        && states.withheld().range(segment.first()..segment.end()).next().is_none();
-    if are_undelivered || states.ready() == states.store.alive() {
+    if is_undelivered(states, segment) || states.ready() == states.store.alive() {
         return bytes;
     }
     let ready = segment.alive_seqs().filter(|seq| states.is_ready(*seq));

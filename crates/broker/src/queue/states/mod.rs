@@ -42,7 +42,7 @@ use crate::exit::{Exit, MessageFlow};
 use crate::trace::Event;
 use cursors::Cursors;
 use limits::Limits;
-pub(super) use order::DeliveredSpan;
+pub(super) use order::{DeliveredSpan, ttl_expiry_ms};
 pub use recovery::Delivered;
 use requeued::Requeued;
 use watch::Watch;

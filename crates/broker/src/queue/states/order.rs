@@ -303,6 +303,6 @@ impl MessageStates {
 
 /// Adds one millisecond because arrival times are truncated, and a message must not expire early. A time to
 /// live of 0 allows only immediate delivery.
-fn ttl_expiry_ms(enqueued_ms: u64, ttl_ms: u64) -> u64 {
+pub(in crate::queue) fn ttl_expiry_ms(enqueued_ms: u64, ttl_ms: u64) -> u64 {
     enqueued_ms.saturating_add(ttl_ms).saturating_add(u64::from(ttl_ms > 0))
 }

@@ -5,7 +5,9 @@ use super::{Options, bodies, dead_lettering_queue, default_queue, test_queue};
 use crate::arguments::Overflow;
 use crate::queue::command::MESSAGES_PER_STEP;
 use crate::queue::expiry::dead_letters::DEAD_LETTERS_IN_FLIGHT_MAX;
-use crate::queue::{DeathReason, Effect, GetReply, QueueCommand, Settlement};
+use crate::queue::{
+    BacklogLimits, DeathReason, Effect, GetReply, Operation, OperationResult, QueueCommand, Settlement,
+};
 
 impl TestQueue {
     /// Sends ticks until the queue needs no more. Returns their number.
@@ -248,4 +250,32 @@ fn a_paused_queue_delivers_nothing_until_it_is_resumed() {
     assert_eq!((queue.get(), queue.seqs(ExpectedState::Ready)), (GetReply::Empty, vec![0, 1, 2]));
     queue.change(Options::default());
     assert_eq!(bodies(&queue.take_delivered()), [1, 2, 3]);
+}
+
+proptest::proptest! {
+    #[test]
+    fn a_forecast_counts_the_messages_that_new_limits_remove(
+        bursts in proptest::collection::vec((1..40_usize, 0..2000_usize), 1..8),
+        (ttl_ms, max_length, max_bytes) in (0..100_u64, 0..150_u64, 0..150_000_u64),
+        unacked in 0..3,
+    ) {
+        let mut queue = TestQueue::new(Options::default(), 1000);
+        for (count, bytes) in bursts {
+            let body = vec![0; 1 + bytes];
+            queue.publish(&vec![test_queue::message(&body, queue.now_ms); count]);
+            queue.advance(10);
+        }
+        (0..unacked).for_each(|_| drop(queue.get()));
+        let options = Options::default().with(|it| {
+            (it.message_ttl_ms, it.max_length, it.max_length_bytes) = (Some(ttl_ms), Some(max_length), Some(max_bytes));
+        });
+        let limits = BacklogLimits::tightened(&Options::default().settings, &options.settings);
+        let operation = Operation::Forecast(limits);
+        let result = queue.queue.operate(operation, Vec::new(), queue.now_ms, &|ms| ms, &mut Vec::new());
+        let OperationResult::Forecast(forecast) = result else { panic!("{result:?}") };
+        let mut actual = queue.queue;
+        actual.apply(QueueCommand::SetOptions(Box::new(options)), queue.now_ms, &mut Vec::new());
+        (0..10).for_each(|_| actual.apply(QueueCommand::Tick, queue.now_ms, &mut Vec::new()));
+        assert_eq!(forecast.expired + forecast.dropped, forecast.messages - actual.core.states.store.alive());
+    }
 }

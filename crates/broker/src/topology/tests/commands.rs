@@ -124,18 +124,17 @@ fn any_object_command() -> impl Strategy<Value = Command> {
                     arguments,
                     owner,
                     restored_below: 0,
+                    is_relaxed: false,
                 }
             }
         ),
-        (text(), text(), any::<(u64, bool, u32, bool, u64)>()).prop_map(
-            |(vhost, name, (owner, if_unused, consumers, if_empty, messages))| Command::DeleteQueue {
+        (text(), text(), any_table(), any_table(), any::<bool>()).prop_map(
+            |(vhost, name, expected, arguments, forgets_previous)| Command::AlterQueue {
                 vhost,
                 name,
-                owner,
-                if_unused,
-                consumers,
-                if_empty,
-                messages,
+                expected,
+                arguments,
+                forgets_previous
             }
         ),
         (text(), text(), any::<bool>()).prop_map(|(vhost, name, paused)| Command::PauseQueue {

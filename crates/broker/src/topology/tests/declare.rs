@@ -100,15 +100,6 @@ fn refused_queues() {
     fixture.apply(queue("q"));
     fixture.apply(with_flag(queue("ex"), "exclusive"));
     let inequivalent = "Channel 406 PRECONDITION_FAILED - inequivalent arg";
-    let delete_by_name = Command::DeleteQueue {
-        vhost: "/".to_owned(),
-        name: "q".to_owned(),
-        owner: ME,
-        if_unused: false,
-        consumers: 0,
-        if_empty: false,
-        messages: 0,
-    };
     let check_queue =
         |name: &str| Command::CheckQueue { vhost: "/".to_owned(), name: name.to_owned(), owner: 0 };
     let quorum = || queue_with("new", table(&[("x-queue-type", string("quorum"))]));
@@ -139,7 +130,6 @@ fn refused_queues() {
         (from_other_connection(with_flag(queue("ex"), "passive")), LOCKED.to_owned()),
         (from_other_connection(check_queue("ex")), LOCKED.to_owned()),
         (from_other_connection(bind("amq.direct", to_queue("ex"), "")), LOCKED.to_owned()),
-        (delete_by_name, "Channel 406 PRECONDITION_FAILED - queues can only be deleted by ID".to_owned()),
         (
             quorum(),
             "Channel 406 PRECONDITION_FAILED - invalid property 'non-durable' for queue 'new' in vhost '/'".to_owned(),

@@ -191,6 +191,7 @@ fn transient_queues_are_deleted_with_their_node() {
             arguments,
             owner,
             restored_below: 0,
+            is_relaxed: false,
         },
         other => other,
     };

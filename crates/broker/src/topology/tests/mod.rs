@@ -1,5 +1,6 @@
 //! Tests of the topology: results of commands, persistence and routing.
 
+mod alteration;
 mod bindings;
 mod commands;
 mod declare;
@@ -136,6 +137,7 @@ fn queue_with(name: &str, arguments: FieldTable) -> Command {
         arguments,
         owner: ME,
         restored_below: 0,
+        is_relaxed: false,
     }
 }
 

@@ -111,6 +111,7 @@ fn inconsistent_rows_are_rejected() {
         home: None,
         paused: false,
         restored_below: 0,
+        previous_arguments: None,
         migration: None,
     };
     let error = Topology::restore(MailboxLayout::single_node(1), std::iter::once(row)).unwrap_err();
@@ -236,6 +237,7 @@ fn any_row() -> impl Strategy<Value = Row> {
                     home,
                     paused,
                     restored_below: 0,
+                    previous_arguments: None,
                     migration,
                 }
             }),
@@ -254,55 +256,56 @@ fn any_command() -> impl Strategy<Value = Command> {
     let binding = move || (vhost(), any_name(), any_destination(), key(), any_table());
     let user = |name: String| Command::PutUser { password_hash: name.clone(), tags: String::new(), name };
     prop_oneof![
-        1 => vhost().prop_map(|name| Command::CreateVhost { name }),
-        1 => Just(Command::DeleteVhost { name: "v".to_owned() }),
-        1 => any_name().prop_map(user),
-        1 => any_name().prop_map(|name| Command::DeleteUser { name }),
-        1 => (any_name(), vhost(), any_permissions())
-            .prop_map(|(user, vhost, spec)| Command::SetPermissions { user, vhost, spec }),
-        1 => (any_name(), vhost()).prop_map(|(user, vhost)| Command::ClearPermissions { user, vhost }),
-        1 => (any_name(), vhost(), any_name(), any_topic_permissions()).prop_map(|(user, vhost, exchange, spec)| {
-            Command::SetTopicPermissions { user, vhost, exchange, spec }
-        }),
-        1 => (any_name(), vhost(), prop::option::of(any_name())).prop_map(|(user, vhost, exchange)| {
-            Command::ClearTopicPermissions { user, vhost, exchange }
-        }),
-        8 => (vhost(), any_name(), any_kind(), any::<(bool, bool, bool)>(), any_table()).prop_map(
-            |(vhost, name, kind, (durable, auto_delete, internal), arguments)| Command::DeclareExchange {
-                vhost, name, kind: kind.name().to_owned(), passive: false, durable, auto_delete, internal, arguments,
-            }
-        ),
-        3 => (vhost(), any_name(), any_kind(), any::<(bool, bool)>()).prop_map(
-            |(vhost, name, kind, (durable, auto_delete))| Command::DeclareExchange {
-                vhost, name, kind: "x-delayed-message".to_owned(), passive: false, durable, auto_delete,
-                internal: false, arguments: table(&[("x-delayed-type", string(kind.name()))]),
-            }
-        ),
-        2 => (vhost(), any_name(), any::<bool>())
-            .prop_map(|(vhost, name, if_unused)| Command::DeleteExchange { vhost, name, if_unused }),
-        8 => (vhost(), any_name(), any::<(bool, bool, bool)>(), 0..3u64, any_table()).prop_map(
-            |(vhost, name, (durable, exclusive, auto_delete), owner, arguments)| Command::DeclareQueue {
-                vhost, name, generated: true, passive: false, durable, exclusive, auto_delete, arguments, owner,
-                restored_below: 0,
-            }
-        ),
-        2 => (vhost(), any_name(), any::<bool>())
-            .prop_map(|(vhost, name, paused)| Command::PauseQueue { vhost, name, paused }),
-        1 => any::<bool>()
-            .prop_map(|is_protected| Command::ProtectVhost { name: "v".to_owned(), is_protected }),
-        16 => binding().prop_map(|(vhost, source, destination, routing_key, arguments)| Command::Bind {
-            vhost, source, destination, routing_key, arguments, owner: 0,
-        }),
-        6 => binding().prop_map(|(vhost, source, destination, routing_key, arguments)| Command::Unbind {
-            vhost, source, destination, routing_key, arguments, owner: 0,
-        }),
-        1 => (vhost(), any::<bool>())
-            .prop_map(|(vhost, is_at_least_once)| Command::CreateUndeliverableQueue { vhost, is_at_least_once }),
-        1 => vhost().prop_map(|vhost| Command::CreateRetainedQueue { vhost }),
-        12 => mqtt_sessions::any_command(),
-        1 => (0..3u64).prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
-        3 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
-    ]
+            1 => vhost().prop_map(|name| Command::CreateVhost { name }),
+            1 => Just(Command::DeleteVhost { name: "v".to_owned() }),
+            1 => any_name().prop_map(user),
+            1 => any_name().prop_map(|name| Command::DeleteUser { name }),
+            1 => (any_name(), vhost(), any_permissions())
+                .prop_map(|(user, vhost, spec)| Command::SetPermissions { user, vhost, spec }),
+            1 => (any_name(), vhost()).prop_map(|(user, vhost)| Command::ClearPermissions { user, vhost }),
+            1 => (any_name(), vhost(), any_name(), any_topic_permissions()).prop_map(|(user, vhost, exchange, spec)| {
+                Command::SetTopicPermissions { user, vhost, exchange, spec }
+            }),
+            1 => (any_name(), vhost(), prop::option::of(any_name())).prop_map(|(user, vhost, exchange)| {
+                Command::ClearTopicPermissions { user, vhost, exchange }
+            }),
+            8 => (vhost(), any_name(), any_kind(), any::<(bool, bool, bool)>(), any_table()).prop_map(
+                |(vhost, name, kind, (durable, auto_delete, internal), arguments)| Command::DeclareExchange {
+                    vhost, name, kind: kind.name().to_owned(), passive: false, durable, auto_delete, internal, arguments,
+                }
+            ),
+            3 => (vhost(), any_name(), any_kind(), any::<(bool, bool)>()).prop_map(
+                |(vhost, name, kind, (durable, auto_delete))| Command::DeclareExchange {
+                    vhost, name, kind: "x-delayed-message".to_owned(), passive: false, durable, auto_delete,
+                    internal: false, arguments: table(&[("x-delayed-type", string(kind.name()))]),
+                }
+            ),
+            2 => (vhost(), any_name(), any::<bool>())
+                .prop_map(|(vhost, name, if_unused)| Command::DeleteExchange { vhost, name, if_unused }),
+            8 => (vhost(), any_name(), any::<(bool, bool, bool)>(), 0..3u64, any_table()).prop_map(
+                |(vhost, name, (durable, exclusive, auto_delete), owner, arguments)| Command::DeclareQueue {
+                    vhost, name, generated: true, passive: false, durable, exclusive, auto_delete, arguments, owner,
+                    restored_below: 0,
+    is_relaxed: false,
+                }
+            ),
+            2 => (vhost(), any_name(), any::<bool>())
+                .prop_map(|(vhost, name, paused)| Command::PauseQueue { vhost, name, paused }),
+            1 => any::<bool>()
+                .prop_map(|is_protected| Command::ProtectVhost { name: "v".to_owned(), is_protected }),
+            16 => binding().prop_map(|(vhost, source, destination, routing_key, arguments)| Command::Bind {
+                vhost, source, destination, routing_key, arguments, owner: 0,
+            }),
+            6 => binding().prop_map(|(vhost, source, destination, routing_key, arguments)| Command::Unbind {
+                vhost, source, destination, routing_key, arguments, owner: 0,
+            }),
+            1 => (vhost(), any::<bool>())
+                .prop_map(|(vhost, is_at_least_once)| Command::CreateUndeliverableQueue { vhost, is_at_least_once }),
+            1 => vhost().prop_map(|vhost| Command::CreateRetainedQueue { vhost }),
+            12 => mqtt_sessions::any_command(),
+            1 => (0..3u64).prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
+            3 => (0..20u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
+        ]
 }
 
 proptest! {

@@ -122,6 +122,7 @@ fn declare(name: &str, durable: bool, owner: Option<u64>) -> MetadataCommand {
         arguments: FieldTable::default(),
         owner: owner.unwrap_or_default(),
         restored_below: 0,
+        is_relaxed: false,
     })
 }
 
@@ -255,49 +256,50 @@ fn any_topology_command() -> impl Strategy<Value = Command> {
         })
     };
     prop_oneof![
-        1 => vhost().prop_map(|name| Command::CreateVhost { name }),
-        1 => Just(Command::DeleteVhost { name: "v".to_owned() }),
-        1 => any_name().prop_map(|name| Command::PutUser { name, password_hash: String::new(), tags: String::new() }),
-        1 => any_name().prop_map(|name| Command::DeleteUser { name }),
-        2 => (vhost(), any_name(), any::<bool>()).prop_map(|(vhost, name, ha)| {
-            let mut definition = FieldTable::default();
-            let (key, value) = if ha { ("ha-mode", AMQPValue::LongString("all".into())) }
-                else { ("max-length", AMQPValue::LongInt(5)) };
-            definition.insert(key.into(), value);
-            let spec = PolicySpec { pattern: name.clone(), definition, ..PolicySpec::default() };
-            Command::SetPolicy { vhost, scope: PolicyScope::User, name, spec }
-        }),
-        1 => (vhost(), any_name()).prop_map(|(vhost, name)| Command::ClearPolicy { vhost, scope: PolicyScope::User, name }),
-        5 => (vhost(), any_name(), kind, any::<[bool; 2]>()).prop_map(
-            |(vhost, name, kind, [durable, auto_delete])| {
-                let mut arguments = FieldTable::default();
-                if kind == "x-delayed-message" {
-                    arguments.insert("x-delayed-type".into(), AMQPValue::LongString("fanout".into()));
+            1 => vhost().prop_map(|name| Command::CreateVhost { name }),
+            1 => Just(Command::DeleteVhost { name: "v".to_owned() }),
+            1 => any_name().prop_map(|name| Command::PutUser { name, password_hash: String::new(), tags: String::new() }),
+            1 => any_name().prop_map(|name| Command::DeleteUser { name }),
+            2 => (vhost(), any_name(), any::<bool>()).prop_map(|(vhost, name, ha)| {
+                let mut definition = FieldTable::default();
+                let (key, value) = if ha { ("ha-mode", AMQPValue::LongString("all".into())) }
+                    else { ("max-length", AMQPValue::LongInt(5)) };
+                definition.insert(key.into(), value);
+                let spec = PolicySpec { pattern: name.clone(), definition, ..PolicySpec::default() };
+                Command::SetPolicy { vhost, scope: PolicyScope::User, name, spec }
+            }),
+            1 => (vhost(), any_name()).prop_map(|(vhost, name)| Command::ClearPolicy { vhost, scope: PolicyScope::User, name }),
+            5 => (vhost(), any_name(), kind, any::<[bool; 2]>()).prop_map(
+                |(vhost, name, kind, [durable, auto_delete])| {
+                    let mut arguments = FieldTable::default();
+                    if kind == "x-delayed-message" {
+                        arguments.insert("x-delayed-type".into(), AMQPValue::LongString("fanout".into()));
+                    }
+                    let kind = kind.to_owned();
+                    Command::DeclareExchange {
+                        vhost, name, kind, passive: false, durable, auto_delete, internal: false, arguments,
+                    }
                 }
-                let kind = kind.to_owned();
-                Command::DeclareExchange {
-                    vhost, name, kind, passive: false, durable, auto_delete, internal: false, arguments,
+            ),
+            2 => (vhost(), any_name()).prop_map(|(vhost, name)| Command::DeleteExchange { vhost, name, if_unused: false }),
+            10 => (vhost(), any_name(), any::<[bool; 3]>(), any_table(), owner()).prop_map(
+                |(vhost, name, [durable, exclusive, auto_delete], arguments, owner)| Command::DeclareQueue {
+                    vhost, name, generated: false, passive: false, durable, exclusive, auto_delete, arguments, owner,
+                    restored_below: 0,
+    is_relaxed: false,
                 }
-            }
-        ),
-        2 => (vhost(), any_name()).prop_map(|(vhost, name)| Command::DeleteExchange { vhost, name, if_unused: false }),
-        10 => (vhost(), any_name(), any::<[bool; 3]>(), any_table(), owner()).prop_map(
-            |(vhost, name, [durable, exclusive, auto_delete], arguments, owner)| Command::DeclareQueue {
-                vhost, name, generated: false, passive: false, durable, exclusive, auto_delete, arguments, owner,
-                restored_below: 0,
-            }
-        ),
-        8 => (vhost(), binding(), owner()).prop_map(|(vhost, (source, destination), owner)| Command::Bind {
-            vhost, source, destination, routing_key: String::new(), arguments: FieldTable::default(), owner,
-        }),
-        2 => (vhost(), binding(), owner()).prop_map(|(vhost, (source, destination), owner)| Command::Unbind {
-            vhost, source, destination, routing_key: String::new(), arguments: FieldTable::default(), owner,
-        }),
-        2 => owner().prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
-        3 => (1..30u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
-        3 => (1..30u64).prop_map(|id| Command::StartMigration { id: QueueId(id) }),
-        1 => (1..30u64).prop_map(|id| Command::CompleteMigration { id: QueueId(id) }),
-    ]
+            ),
+            8 => (vhost(), binding(), owner()).prop_map(|(vhost, (source, destination), owner)| Command::Bind {
+                vhost, source, destination, routing_key: String::new(), arguments: FieldTable::default(), owner,
+            }),
+            2 => (vhost(), binding(), owner()).prop_map(|(vhost, (source, destination), owner)| Command::Unbind {
+                vhost, source, destination, routing_key: String::new(), arguments: FieldTable::default(), owner,
+            }),
+            2 => owner().prop_map(|owner| Command::DeleteExclusiveQueues { owner }),
+            3 => (1..30u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
+            3 => (1..30u64).prop_map(|id| Command::StartMigration { id: QueueId(id) }),
+            1 => (1..30u64).prop_map(|id| Command::CompleteMigration { id: QueueId(id) }),
+        ]
 }
 
 fn any_command() -> impl Strategy<Value = MetadataCommand> {

@@ -504,6 +504,7 @@ pub(super) fn queue(name: &str, durable: bool, quorum: bool) -> Command {
         arguments,
         owner: 0,
         restored_below: 0,
+        is_relaxed: false,
     }
 }
 

@@ -178,6 +178,7 @@ fn declared(test: &TestClient) -> QueueId {
         arguments: Default::default(),
         owner: 1,
         restored_below: 0,
+        is_relaxed: false,
     };
     test.shared.change_topology(|topology| topology.apply_from(2, queue)).unwrap().queue.unwrap().id
 }

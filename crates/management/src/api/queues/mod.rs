@@ -1,4 +1,4 @@
-//! Queues: list, show, declare, delete, purge, pause and resume.
+//! Queues: list, show, declare, alter, delete, purge, pause and resume.
 
 mod quorum;
 mod row;
@@ -10,9 +10,9 @@ use axum::extract::{Path, State};
 use axum::routing::{delete, get, post, put};
 use serde::Serialize;
 use serde_json::{Value, json};
-use warren_broker::topology::QueueEntry;
-use warren_server::QueueSpec;
+use warren_broker::topology::{Alteration, QueueEntry, fingerprint};
 use warren_server::statistics::HistoryOf;
+use warren_server::{AlterationPreview, ControlError, QueueSpec};
 
 use super::numbers::{Histories, reply_with_selected};
 use super::rights::Rights;
@@ -27,7 +27,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/api/queues", get(list))
         .route("/api/queues/detailed", get(list))
         .route("/api/queues/{vhost}", get(list))
-        .route("/api/queues/{vhost}/{queue}", get(show).put(declare).delete(remove))
+        .route("/api/queues/{vhost}/{queue}", get(show).put(declare).patch(alter).delete(remove))
         .route("/api/queues/{vhost}/{queue}/contents", delete(purge))
         .route("/api/queues/{vhost}/{queue}/actions", post(mirror_action))
         .route("/api/queues/{vhost}/{queue}/pause", put(set_paused::<true>))
@@ -133,6 +133,46 @@ async fn declare(
     }
     Rights::new(&caller, &vhost).declare_queue(&name, &spec.arguments)?;
     Ok(reply::put(caller.control.apply(spec.declare(&vhost, &name)).await?))
+}
+
+/// Sets and removes arguments. The response describes the effects, also for a dry run.
+async fn alter(
+    caller: Caller,
+    Path((vhost, name)): ObjectPath,
+    parameters: Parameters,
+    body: Body,
+) -> ApiResult {
+    const FIELDS: [&str; 3] = ["arguments", "discard_messages", "forget_previous"];
+    let (before, rights) = (require_queue(&caller, &vhost, &name)?, Rights::new(&caller, &vhost));
+    rights.configure_queue(&name)?;
+    // A misspelt request for a dry run must not make the change.
+    if !parameters.are_flags_among(&["dry_run"]) {
+        return Err(ApiError::bad_request("the only parameter is dry_run, with the value true or false"));
+    }
+    if let Some(field) = body.0.keys().find(|field| !FIELDS.contains(&field.as_str())) {
+        return Err(ApiError::bad_request(format!(
+            "cannot change '{field}': the only fields are {}. For other properties, declare a new queue, and move the \
+             messages with `warren move`",
+            FIELDS.join(", ")
+        )));
+    }
+    let (is_loss_confirmed, forgets_previous) =
+        (body.boolean("discard_messages")?, body.boolean("forget_previous")?);
+    let patch = table_from_json(&Value::Object(body.object("arguments")?)).map_err(ApiError::bad_request)?;
+    let alteration = Alteration::new(&before, &patch).map_err(ControlError::from)?;
+    rights.declare_queue(&name, &alteration.after.arguments)?;
+    let mut preview = AlterationPreview::new(&caller.control, &caller.control.topology(), &alteration).await;
+    if let Some(previous) = &before.previous_arguments
+        && (forgets_previous || !preview.changes.is_empty())
+        && fingerprint(&previous.0) != fingerprint(&alteration.after.arguments)
+    {
+        preview.name_outdated_clients(&caller.control, &before).await;
+    }
+    if !parameters.is_set("dry_run") {
+        preview.check_loss(is_loss_confirmed)?;
+        caller.control.apply(alteration.command(forgets_previous)).await?;
+    }
+    Ok(reply::json(&preview))
 }
 
 async fn remove(caller: Caller, Path((vhost, name)): ObjectPath, parameters: Parameters) -> ApiResult {

@@ -209,6 +209,7 @@ impl Serialize for Row {
         object.field("operator_policy", operator_policy.map(|policy| &*policy.name))?;
         object.optional("owner_pid_details", self.owner.as_ref())?;
         object.field("policy", policy.and_then(|policy| Some(&*policy.policy.as_ref()?.name)))?;
+        object.optional("previous_arguments", entry.previous_arguments.as_ref().map(|it| Table(&it.0)))?;
         object.field("recoverable_slaves", NULL)?;
         object.field("reductions", 0)?;
         object.field("reductions_details", Rate::default())?;

@@ -130,6 +130,11 @@ pub fn check_requested_replicas(
         {
             (("queue", name, vhost), ReplicaRequest::in_arguments(arguments))
         }
+        Command::AlterQueue { vhost, name, expected, arguments, .. }
+            if ReplicaRequest::in_arguments(expected) != ReplicaRequest::in_arguments(arguments) =>
+        {
+            (("queue", name, vhost), ReplicaRequest::in_arguments(arguments))
+        }
         Command::SetPolicy { vhost, scope, name, spec }
             if topology
                 .policy(vhost, *scope, name)

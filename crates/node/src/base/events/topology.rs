@@ -102,6 +102,16 @@ fn command_events(command: Command, outcome: &Outcome) -> Vec<NamedEvent> {
             vec![queue_created(&name, &vhost, [durable, auto_delete, exclusive], arguments)]
         }
         Command::MqttSession(command) => subscription_events(&command, outcome),
+        Command::AlterQueue { vhost, name, expected, arguments, forgets_previous }
+            if !outcome.changed_queues.is_empty() =>
+        {
+            let fields = [
+                ("arguments", AMQPValue::FieldTable(arguments)),
+                ("old_arguments", AMQPValue::FieldTable(expected)),
+                ("forget_previous", AMQPValue::Boolean(forgets_previous)),
+            ];
+            vec![("queue.altered", object_fields(&name, &vhost, fields))]
+        }
         Command::PauseQueue { vhost, name, paused } if !outcome.changed_queues.is_empty() => {
             let event = if paused { "queue.paused" } else { "queue.resumed" };
             vec![(event, object_fields(&name, &vhost, []))]

@@ -4,6 +4,7 @@
 //! registry at most twice a second; shards report the queues that have changed. One task samples all counters for the histories. No
 //! message waits for statistics.
 //!
+//! - `declarations`: clients that declare the previous arguments of a queue
 //! - `episodes`: repeated unroutable publishes, and expensive habits of clients
 //! - `failures`: the record of what goes wrong for clients
 //! - `histories`: the metrics whose history is kept
@@ -14,6 +15,7 @@
 //! - `registry`: connections, consumers and counts reported by clients
 //! - `totals`: sums over several queues
 
+pub mod declarations;
 pub mod episodes;
 pub mod failures;
 pub mod histories;

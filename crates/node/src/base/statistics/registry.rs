@@ -1,5 +1,6 @@
 //! Registry of connections, consumers and counts reported by client tasks.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -19,6 +20,7 @@ use warren_storage::log::LogMetrics;
 use super::ClientProtocol;
 use super::QueueTotals;
 use super::RecentKeys;
+use super::declarations::RecentDeclarations;
 use super::episodes::{ClientHabit, Episode, Habit, Habits, UNROUTABLE_MEMORY_MS};
 use super::failures::Failures;
 use super::histories::{HISTORIES_MAX, Histories};
@@ -57,6 +59,8 @@ pub struct ConnectionRecord {
 pub struct ConnectionActivity {
     stats: Mutex<ConnectionStats>,
     samples: Mutex<ConnectionSamples>,
+    /// The queues that the connection has declared, each with the fingerprint of its arguments.
+    pub(super) declared_queues: Mutex<BTreeMap<Arc<str>, u64>>,
 }
 
 /// Rates and histories of a connection and its channels.
@@ -317,6 +321,7 @@ pub struct Statistics {
     /// For each exchange: its counts, and the keys and the episode of its latest unroutable publishes.
     exchanges: ConcurrentMap<ExchangeKey, (ExchangeCounts, RecentKeys, Episode)>,
     habits: Mutex<Habits>,
+    pub(super) recent_declarations: Mutex<RecentDeclarations>,
     failures: Mutex<Failures>,
     vhosts: ConcurrentMap<Box<str>, VhostCounts>,
     clients: [ClientTotals; ClientProtocol::ALL.len()],
@@ -350,6 +355,7 @@ impl Statistics {
         self.exchanges.clear();
         self.vhosts.clear();
         *lock(&self.habits) = Habits::default();
+        lock(&self.recent_declarations).clear();
         *self.failures() = Failures::default();
         for totals in &self.clients {
             totals.messages.clear();

@@ -7,7 +7,7 @@ use warren_broker::channel::consumers::ChannelConsumer;
 use warren_broker::counts::{ExchangeCounts, MessageCounts};
 use warren_broker::delay;
 use warren_broker::queue::{ConsumerId, ConsumerSpec};
-use warren_broker::topology::{QueueEntry, consumer_bytes};
+use warren_broker::topology::{Outcome, QueueEntry, consumer_bytes};
 use warren_protocol::connection::Connection;
 use warren_protocol::inbound::Publish;
 
@@ -155,10 +155,18 @@ impl Context {
 
     /// Counts a declaration that was not passive. Clients must repeat those of queues that delete themselves, and Celery
     /// does so for each task. Only the other ones can be a habit.
-    pub(super) fn count_declaration(&mut self, queue: &QueueEntry, is_new: bool) {
+    pub(super) fn count_declaration(&mut self, queue: &QueueEntry, outcome: &Outcome) {
+        if let Some(record) = self.counters.record.as_ref().filter(|_| queue.exclusive.is_none()) {
+            self.shared.statistics.note_declaration(
+                record,
+                queue,
+                outcome.has_previous_arguments,
+                self.now_ms,
+            );
+        }
         let publishes = self.counters.reported_publishes + self.counters.counts.messages.publish;
         let served = publishes - std::mem::replace(&mut self.counters.publishes_at_declaration, publishes);
-        let is_needed = !is_new && (queue.auto_delete || queue.settings.expires_ms.is_some());
+        let is_needed = !outcome.created && (queue.auto_delete || queue.settings.expires_ms.is_some());
         if let Some(record) =
             self.counters.record.as_ref().filter(|_| !is_needed && FEW_MESSAGES.contains(&served))
         {

@@ -151,10 +151,11 @@ impl Context {
                 arguments: declare.arguments.clone(),
                 owner: self.link.id,
                 restored_below: 0,
+                is_relaxed: false,
             };
             let applied = self.change_topology(command).await?;
             self.shared.statistics.count_churn(|churn| churn.queue_declared += 1);
-            let Some(entry) = applied.outcome.queue else { continue };
+            let Some(entry) = applied.outcome.queue.clone() else { continue };
             // A new queue is empty, and its shard gets it before any later request.
             let counts = if applied.outcome.created && self.shared.cluster.is_none() {
                 QueueCounts::default()
@@ -167,7 +168,7 @@ impl Context {
                 counts
             };
             if !declare.passive {
-                self.count_declaration(&entry, applied.outcome.created);
+                self.count_declaration(&entry, &applied.outcome);
             }
             self.channel(number)?.last_queue = Some(entry.name.to_string());
             let ok = queue::DeclareOk {

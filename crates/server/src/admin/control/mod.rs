@@ -4,11 +4,13 @@
 //! returns.
 //!
 //! - `queues`, `users`, `shovels`: changes that need more than a command, and logins
+//! - `alteration`: the effects of a change of a queue's arguments
 //! - `permissions`: checks of the user's permissions
 //! - `policies`: checks and side effects of changes of policies
 //! - `redaction`: removes parts of messages from statistics
 //! - `cluster`, `statistics`: one handle each. [`Control`] provides them, and also [`Messages`].
 
+mod alteration;
 pub(super) mod cluster;
 mod permissions;
 mod policies;
@@ -36,12 +38,14 @@ use warren_node::clients::connection::{self, Socket};
 use warren_node::clients::websocket::WebSocketStream;
 use warren_platform::task;
 use warren_protocol::error::{AmqpError, Cause};
+use warren_protocol::json::table_to_json;
 use warren_protocol::reply_code::ReplyCode;
 
 use super::logging::Logging;
 use super::messages::handle::Messages;
 use super::testing::TestControl;
 use crate::admin::Admin;
+pub use alteration::AlterationPreview;
 pub(super) use cluster::ask_manager;
 pub use cluster::{ClusterAdmin, ClusterCommand};
 pub(super) use policies::PolicyTurns;
@@ -206,6 +210,7 @@ impl Control {
         if let Some(stream) = &trace_stream {
             self.shared.admit_declaration(stream)?;
         }
+        let is_alteration = matches!(command, Command::AlterQueue { .. });
         let mut applied = match turn {
             None => self.shared.apply(&self.identity.name, command).await?,
             // A client that disconnects must not pass on its turn while its command still waits.
@@ -218,6 +223,16 @@ impl Control {
                 task::spawn(apply).await.map_err(|_| ControlError::Stopping)??
             }
         };
+        if let Some(queue) = applied.outcome.queue.as_ref().filter(|_| is_alteration) {
+            tracing::info!(
+                user = &*self.identity.name,
+                vhost = &*queue.vhost,
+                queue = &*queue.name,
+                arguments = %table_to_json(&queue.arguments),
+                also_accepted = queue.previous_arguments.as_ref().map(|it| display(table_to_json(&it.0))),
+                "queue altered"
+            );
+        }
         if let Some(command) = trace_stream {
             applied.log_index =
                 applied.log_index.max(self.shared.apply(&self.identity.name, command).await?.log_index);

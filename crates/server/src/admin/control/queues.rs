@@ -42,6 +42,7 @@ impl QueueSpec {
             arguments: self.arguments,
             owner: NO_CONNECTION,
             restored_below: 0,
+            is_relaxed: false,
         }
     }
 }

@@ -112,6 +112,7 @@ impl Control {
             | FindingKind::MissingReplicas
             | FindingKind::ExpiringCertificate
             | FindingKind::IneffectiveSetting
+            | FindingKind::PreviousArguments
             | FindingKind::ConnectionPerMessage
             | FindingKind::UnexaminedVhost
             | FindingKind::SharedClientId

@@ -173,6 +173,7 @@ kinds! {
     MissingReplicas "missing_replicas" Warning 30,
     ExpiringCertificate "expiring_certificate" Warning 0,
     IneffectiveSetting "ineffective_setting" Warning 0,
+    PreviousArguments "previous_arguments" Note 0,
     ConnectionPerMessage "connection_per_message" Warning 0,
     DeclarationPerMessage "declaration_per_message" Warning 0,
     LeakedChannels "leaked_channels" Warning 0,

@@ -255,6 +255,7 @@ impl Memory {
             shovels: self.shovels(admin, is_sample_due),
             crowded_vhosts: admin.shovels.crowded_vhosts(),
             habits: shared.statistics.habits(now_ms),
+            outdated_clients: shared.statistics.outdated_clients(&shared.topology(), now_ms),
         }
     }
 

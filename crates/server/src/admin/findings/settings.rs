@@ -6,6 +6,7 @@ use warren_broker::readable::{count, duration};
 use warren_broker::topology::{
     IneffectiveSetting, Topology, ineffective_consumer_arguments, steps_to_examine,
 };
+use warren_node::base::statistics::declarations::Declarer;
 use warren_node::base::statistics::episodes::Habit;
 
 use super::budget::Budgets;
@@ -19,8 +20,12 @@ const HABIT_MS_MIN: u64 = 20_000;
 const HABIT_COUNT_MIN: u64 = 20;
 const HABIT_INTERVAL_MS_MAX: u64 = 2000;
 
-const REDECLARE: &str = "Correct the application or the policy. The arguments of an existing object change only if it \
-                         is deleted and declared again; a policy can set most of them at once.";
+/// A finding names this number of clients, and counts the others.
+const NAMED_CLIENTS_MAX: usize = 20;
+
+const ALTER: &str = "Correct the application or the policy. `warren alter queue` changes most arguments of an existing queue.";
+const REDECLARE: &str = "Correct the application or the policy. The arguments of an exchange change only if it is deleted \
+                         and declared again.";
 
 /// Takes the steps to examine these arguments from the budget of a vhost. Returns false if it has too few.
 fn take_steps(budgets: &Budgets, vhost: &str, arguments: &FieldTable) -> bool {
@@ -41,7 +46,7 @@ pub(super) fn examine_declarations(
     queues.sort_unstable_by_key(|entry| entry.id);
     for entry in queues.into_iter().filter(|entry| take_steps(budgets, &entry.vhost, &entry.arguments)) {
         for setting in entry.ineffective_settings() {
-            ineffective(report, queue(entry), &setting, REDECLARE, QUEUES);
+            ineffective(report, queue(entry), &setting, ALTER, QUEUES);
         }
         if let Some(reason) = entry.migration_obstacle().filter(|_| is_clustered) {
             let setting = IneffectiveSetting { key: "ha-mode".to_owned(), reason };
@@ -85,6 +90,30 @@ pub(super) fn examine_clients(survey: &Survey, topology: &Topology, budgets: &Bu
         }
     }
     habits(survey, report);
+    outdated_clients(survey, report);
+}
+
+/// Each node knows only its own clients, so its name is the topic.
+fn outdated_clients(survey: &Survey, report: &mut Report) {
+    for ((vhost, queue), clients) in &survey.outdated_clients {
+        let describe = |(Declarer { name, user, host }, last_ms): (&Declarer, &Option<u64>)| {
+            let state = last_ms.map_or_else(
+                || "connected".to_owned(),
+                |at_ms| format!("last declared {} ago", duration(survey.now_ms.saturating_sub(at_ms))),
+            );
+            format!("{} of user '{user}' at {host} ({state}).", client_subject(name.as_deref()))
+        };
+        let object = (ObjectType::Queue, Some(&**vhost), &**queue);
+        report.add(FindingKind::PreviousArguments, object, &survey.node.name, || Advice {
+            summary: format!("The queue's previous arguments are still used by {}.", count(clients.len() as u64, "client")),
+            evidence: clients.iter().take(NAMED_CLIENTS_MAX).map(describe).collect::<Vec<_>>().join(" "),
+            remedy: "Deploy these clients with the current arguments before you change the queue again, or before you run \
+                     `warren alter queue --forget-previous`. Otherwise their next declaration is refused."
+                .to_owned(),
+            command: QUEUES(vhost, queue),
+            since_ms: None,
+        });
+    }
 }
 
 /// Returns the command that shows the settings of an object, from its vhost and name.

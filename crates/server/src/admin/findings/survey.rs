@@ -8,6 +8,7 @@ use warren_broker::queue::{ConsumerId, FeatureStats, Obstacles};
 use warren_broker::topology::QueueEntry;
 use warren_broker::undeliverable::Reason;
 use warren_cluster::manager::cluster_status::ClusterStatus;
+use warren_node::base::statistics::declarations::OutdatedClients;
 use warren_node::base::statistics::episodes::{Episode, Habits};
 use warren_node::base::statistics::queues::UnconsumedQueue;
 use warren_node::base::statistics::registry::ExchangeKey;
@@ -43,6 +44,7 @@ pub(super) struct Survey {
     /// The vhosts that have more federation links than they may run.
     pub(super) crowded_vhosts: Vec<String>,
     pub(super) habits: Habits,
+    pub(super) outdated_clients: OutdatedClients,
     /// The recent failures of this node's clients.
     pub(super) failures: Vec<FailureEntry>,
     /// The recent timeouts of the clients of all nodes, if a queue here has returned messages.

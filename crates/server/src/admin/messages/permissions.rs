@@ -75,7 +75,7 @@ impl<'a> Permissions<'a> {
             | Operation::Producers(_)
             | Operation::Producer(_)
             | Operation::ReleaseRetries(_) => self.check_source(name),
-            Operation::ForgetProducer(_) => self.check_right(Right::Configure, name),
+            Operation::ForgetProducer(_) | Operation::Forecast(_) => self.check_right(Right::Configure, name),
             Operation::Cancel(_)
             | Operation::Commit(_)
             | Operation::Rollback(_)

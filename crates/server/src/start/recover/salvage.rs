@@ -364,6 +364,7 @@ impl Salvage {
             home: None,
             paused: false,
             restored_below: 0,
+            previous_arguments: None,
             migration: None,
         };
         [Row::Vhost { name: vhost }, row]

@@ -32,7 +32,7 @@ function escaped(segment) {
 export const get = (endpoint, parameters, options) => call('GET', endpoint, { parameters, ...options });
 export const put = (endpoint, body, options) => call('PUT', endpoint, { body: body ?? {}, ...options });
 export const post = (endpoint, body, options) => call('POST', endpoint, { body: body ?? {}, ...options });
-export const patch = (endpoint, body) => call('PATCH', endpoint, { body });
+export const patch = (endpoint, body, options) => call('PATCH', endpoint, { body, ...options });
 export const remove = (endpoint, options) => call('DELETE', endpoint, options);
 
 /** Combines the signal of the caller with a timeout. */

@@ -15,7 +15,7 @@ import { findings } from '../parts/findings.js';
 import { flowCard } from '../parts/flow.js';
 import { messages } from '../parts/messages.js';
 import { featureTabs, featureWarnings } from '../parts/queue_features.js';
-import { deleteQueues, purgeQueues } from '../parts/queue_forms.js';
+import { alterQueue, deleteQueues, forgetPreviousArguments, purgeQueues } from '../parts/queue_forms.js';
 import { hasRetries, queueState, queueTags, replicaTags } from '../parts/queue_tags.js';
 import { isStream, retentionCard } from '../parts/stream.js';
 import { tabs } from '../parts/tabs.js';
@@ -64,6 +64,7 @@ export function open(page) {
         queue.state === 'paused'
             ? button('Resume', resume, { kind: 'primary' })
             : button('Pause', pause, { title: 'A paused queue accepts messages, but delivers none until it is resumed' }),
+        !queue.exclusive && button('Change arguments', () => alterQueue(queue).then(page.reload)),
         !isStream(queue) && button('Purge', purge, { kind: 'danger' }),
         button('Delete', drop, { kind: 'danger' }),
     ];
@@ -82,7 +83,7 @@ export function open(page) {
                 : tabs(
                       page,
                       [
-                          ['overview', 'Overview', () => overview(queue, Boolean(attention.mark(queue)))],
+                          ['overview', 'Overview', () => overview(page, queue, Boolean(attention.mark(queue)))],
                           ['messages', 'Messages', messagesTab.view],
                           ...features.list(),
                           [
@@ -113,7 +114,7 @@ export function open(page) {
     return { title: name, load, view };
 }
 
-function overview(queue, hasFinding) {
+function overview(page, queue, hasFinding) {
     const key = `queue.${queue.vhost}.${queue.name}`;
     const stats = queue.message_stats ?? {};
     const states = [
@@ -141,7 +142,7 @@ function overview(queue, hasFinding) {
             'div',
             { class: 'columns' },
             card('Details', {}, h('div', { class: 'body' }, details(queue))),
-            card('Arguments and policy', {}, h('div', { class: 'body' }, settingsOf(queue))),
+            card('Arguments and policy', {}, h('div', { class: 'body' }, settingsOf(page, queue))),
         ),
         flowCard(queue),
     ];
@@ -177,15 +178,20 @@ function details(queue) {
     ]);
 }
 
-function settingsOf(queue) {
+function settingsOf(page, queue) {
     const effective = queue.effective_policy_definition ?? {};
     const none = h('span', { class: 'muted' }, 'none');
-    const tags = argumentTags(queue.arguments);
+    const tagsOf = (given) => (Object.keys(given ?? {}).length ? h('span', { class: 'tags' }, argumentTags(given)) : none);
+    const forget = () => forgetPreviousArguments(queue).then(page.reload);
     return definitionList([
         ['Durable', queue.durable ? 'yes' : 'no'],
         ['Auto-delete', queue.auto_delete ? 'yes' : 'no'],
         ['Exclusive', queue.exclusive ? 'yes' : 'no'],
-        ['Arguments', tags.length ? h('span', { class: 'tags' }, tags) : none],
+        ['Arguments', tagsOf(queue.arguments)],
+        queue.previous_arguments && [
+            'Previous arguments, still accepted',
+            h('span', { class: 'tags' }, tagsOf(queue.previous_arguments), button('Stop accepting', forget, { kind: 'small' })),
+        ],
         ['Policy', queue.policy ? h('a', { href: link(['policies']) }, queue.policy) : none],
         [
             'Operator policy',

@@ -24,6 +24,9 @@ export const queueArguments = () => fromTable('argument', (setting) => setting.q
 export const streamArguments = () =>
     fromTable('argument', (setting) => setting.queue_types.includes('stream') && setting.argument !== 'x-queue-type');
 
+export const alterableArguments = (type) =>
+    fromTable('argument', (setting) => setting.alterable && setting.queue_types.includes(type));
+
 export const policyKeys = () => fromTable('policy_key', () => true);
 
 export const operatorPolicyKeys = () => fromTable('policy_key', (setting) => setting.operator_policy);

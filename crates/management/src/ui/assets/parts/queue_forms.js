@@ -1,12 +1,13 @@
-// Forms to declare, purge and delete queues.
+// Forms to declare, change, purge and delete queues.
 
 import { h } from '../core/view.js';
-import { path, put, remove } from '../core/api.js';
+import { patch, path, put, remove } from '../core/api.js';
 import { defaultVhost, shared } from '../core/shared.js';
 import { count, plural } from '../core/format.js';
-import { openDialog, confirm } from './dialog.js';
-import { toObject } from './form.js';
-import { queueArguments, streamArguments } from './known_arguments.js';
+import { KEEP_OPEN, openDialog, confirm } from './dialog.js';
+import { definitionList } from './elements.js';
+import { fromObject, toObject } from './form.js';
+import { alterableArguments, queueArguments, streamArguments } from './known_arguments.js';
 import { done, failed } from './toast.js';
 
 export const vhostField = () => ({
@@ -68,7 +69,7 @@ export const declareQueue = () =>
                 label: 'Arguments',
                 type: 'pairs',
                 known: ({ type }) => (type === 'stream' ? streamArguments() : queueArguments()),
-                help: 'Type x- for suggestions. Policies can set most arguments for many queues, and change them later.',
+                help: 'Type x- for suggestions. You can change most arguments later, and a policy sets them for many queues.',
             },
         ],
         async onSubmit(values) {
@@ -83,6 +84,66 @@ export const declareQueue = () =>
             return { vhost: values.vhost, name: values.name };
         },
     });
+
+/** Changes the arguments of a queue after a preview; returns whether it was done. */
+export const alterQueue = ({ vhost, name, type, arguments: before }) =>
+    openDialog({
+        title: `Change the arguments of ${name}`,
+        text: 'The queue keeps its messages and consumers. Clients may declare it with the new arguments or the present ones.',
+        submit: 'Preview',
+        isWide: true,
+        fields: [
+            {
+                name: 'arguments',
+                label: 'Arguments',
+                type: 'pairs',
+                vhost,
+                value: fromObject(before),
+                known: alterableArguments(type),
+                help: 'Type x- for the arguments that can change.',
+            },
+        ],
+        async onSubmit(values) {
+            const after = toObject(values.arguments);
+            const changed = Object.keys({ ...before, ...after }).filter(
+                (key) => JSON.stringify(before[key]) !== JSON.stringify(after[key]),
+            );
+            const body = { arguments: Object.fromEntries(changed.map((key) => [key, after[key] ?? null])) };
+            const endpoint = path('queues', vhost, name);
+            const effects = await patch(endpoint, body, { parameters: { dry_run: true } });
+            if (effects.changes.length === 0) throw new Error('No argument has changed.');
+            const isDone = await openDialog({
+                title: `Change queue ${name}?`,
+                text: effectsView(effects),
+                submit: effects.loss ? 'Change and accept the loss' : 'Change',
+                isDanger: Boolean(effects.loss),
+                onSubmit: () => patch(endpoint, { ...body, discard_messages: Boolean(effects.loss) }),
+            });
+            if (!isDone) return KEEP_OPEN;
+            done(`Queue ${name} changed`);
+        },
+    });
+
+function effectsView({ changes, messages_expired: expired, messages_dropped: dropped, notes, loss }) {
+    const shown = (given) => h('code', {}, given === null ? 'none' : JSON.stringify(given));
+    return h(
+        'div',
+        { class: 'form' },
+        definitionList(changes.map((it) => [it.argument, h('span', {}, shown(it.old), ' → ', shown(it.new))])),
+        expired !== null && h('p', {}, `At once: ${plural(expired, 'message')} expired, ${count(dropped)} dropped by a length limit.`),
+        notes.map((note) => h('p', {}, note)),
+        loss && h('p', { class: 'failure' }, loss),
+    );
+}
+
+/** Lets a queue refuse its previous arguments, after a confirmation. */
+export const forgetPreviousArguments = ({ vhost, name }) =>
+    confirm(
+        `Stop accepting the previous arguments of ${name}?`,
+        'A client that still declares them will be refused with error 406.',
+        'Stop accepting',
+        () => patch(path('queues', vhost, name), { forget_previous: true }),
+    );
 
 const names = (queues) => (queues.length === 1 ? `queue ${queues[0].name}` : plural(queues.length, 'queue'));
 const listOf = (queues) =>

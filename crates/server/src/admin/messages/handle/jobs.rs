@@ -2,7 +2,7 @@
 
 use warren_broker::ids::NodeId;
 use warren_broker::maps::Set;
-use warren_broker::queue::{Operation, OperationResult};
+use warren_broker::queue::{BacklogLimits, Forecast, Operation, OperationResult};
 use warren_broker::topology::QueueEntry;
 use warren_node::base::node_requests::Request;
 use warren_node::clients::auth::Requester;
@@ -12,7 +12,9 @@ use crate::admin::control::mask_quotes;
 use crate::admin::messages::filter::MessageFilter;
 use crate::admin::messages::node_requests::{CancelJob, ListJobs, Operate, StartJob, ask_failure, no_job};
 use crate::admin::messages::queue_access;
-use crate::admin::messages::requests::{JobAction, JobSpec, JobStatus, QueueName, TransferDestination};
+use crate::admin::messages::requests::{
+    JobAction, JobSpec, JobStatus, MessageSource, QueueName, TransferDestination,
+};
 use crate::admin::{Admin, messages};
 
 impl Messages {
@@ -48,6 +50,27 @@ impl Messages {
         self.check(|permissions| permissions.check_operation(&name, &operation))?;
         let entry = name.find(&self.shared.topology()).map_err(ControlError::NotFound)?;
         self.ask_leader(&entry, Operate { name, operation }).await
+    }
+
+    /// Counts the messages of a queue that these limits would remove. The caller checks the permission.
+    pub(in crate::admin) async fn forecast(
+        &self,
+        queue: &QueueEntry,
+        limits: BacklogLimits,
+    ) -> Result<Forecast, ControlError> {
+        let entry = self.queue_for_messages(&queue.vhost, &queue.name)?;
+        if entry.awaits_older_messages() {
+            return Err(ControlError::Unavailable("the queue is being migrated".to_owned()));
+        }
+        let name = QueueName {
+            vhost: queue.vhost.to_string(),
+            queue: queue.name.to_string(),
+            source: MessageSource::Queue,
+        };
+        match self.ask_leader(&entry, Operate { name, operation: Operation::Forecast(limits) }).await? {
+            OperationResult::Forecast(forecast) => Ok(forecast),
+            _ => Err(ControlError::Unavailable("the queue has stopped".to_owned())),
+        }
     }
 
     /// Returns recent jobs of all reachable nodes, newest first.
