@@ -153,6 +153,7 @@ impl Run {
                 // Answers that have arrived before the failure are read first.
                 self.serve(async {}).await;
                 self.model.forget_unsynced();
+                self.abandon_backups();
             }
             Fault::DiskError { node, .. } | Fault::FillDisk { node, .. } => {
                 self.faults.bad_disks.insert(node);

@@ -132,6 +132,12 @@ impl Run {
         result
     }
 
+    /// Ends the dialogues that count the coins in backups. With a relaxed sync, a power failure can take confirmed coins
+    /// out of their queues, and a later backup then rightly lacks them.
+    pub(crate) fn abandon_backups(&mut self) {
+        self.dialogues.retain(|dialogue| !matches!(dialogue.subject, Subject::Backup(_)));
+    }
+
     pub(crate) async fn wait(&mut self, ms: u64) {
         self.serve(sleep(Duration::from_millis(ms))).await;
     }
