@@ -46,6 +46,7 @@ def test_arguments_are_changed_after_a_preview(screen, api, queue):
     screen.click("Change and accept the loss")
     screen.closed()
     screen.wait_for("Previous arguments, still accepted")
+    assert screen.shown("//dt[.='Arguments']/following-sibling::dd[1]", "the arguments").text == "x-max-length: 0"
     assert api("GET", "queues", "/", queue)["arguments"]["x-max-length"] == 0
     screen.click("Stop accepting")
     screen.click("Stop accepting", "//dialog")

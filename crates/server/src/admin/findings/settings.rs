@@ -105,7 +105,7 @@ fn outdated_clients(survey: &Survey, report: &mut Report) {
         };
         let object = (ObjectType::Queue, Some(&**vhost), &**queue);
         report.add(FindingKind::PreviousArguments, object, &survey.node.name, || Advice {
-            summary: format!("The queue's previous arguments are still used by {}.", count(clients.len() as u64, "client")),
+            summary: format!("The queue's previous arguments are still used by {}.", client_names(clients.keys())),
             evidence: clients.iter().take(NAMED_CLIENTS_MAX).map(describe).collect::<Vec<_>>().join(" "),
             remedy: "Deploy these clients with the current arguments before you change the queue again, or before you run \
                      `warren alter queue --forget-previous`. Otherwise their next declaration is refused."
@@ -114,6 +114,16 @@ fn outdated_clients(survey: &Survey, report: &mut Report) {
             since_ms: None,
         });
     }
+}
+
+/// Names the first clients, and counts the others.
+fn client_names<'a>(clients: impl ExactSizeIterator<Item = &'a Declarer>) -> String {
+    let others = clients.len().saturating_sub(3);
+    let name = |it: &Declarer| {
+        it.name.as_ref().map_or_else(|| format!("{} at {}", it.user, it.host), |name| format!("'{name}'"))
+    };
+    let names = clients.take(3).map(name).collect::<Vec<_>>().join(", ");
+    if others > 0 { format!("{names} and {others} more") } else { names }
 }
 
 /// Returns the command that shows the settings of an object, from its vhost and name.

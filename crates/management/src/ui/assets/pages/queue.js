@@ -180,8 +180,8 @@ function details(queue) {
 
 function settingsOf(page, queue) {
     const effective = queue.effective_policy_definition ?? {};
-    const none = h('span', { class: 'muted' }, 'none');
-    const tagsOf = (given) => (Object.keys(given ?? {}).length ? h('span', { class: 'tags' }, argumentTags(given)) : none);
+    const none = () => h('span', { class: 'muted' }, 'none');
+    const tagsOf = (given) => (Object.keys(given ?? {}).length ? h('span', { class: 'tags' }, argumentTags(given)) : none());
     const forget = () => forgetPreviousArguments(queue).then(page.reload);
     return definitionList([
         ['Durable', queue.durable ? 'yes' : 'no'],
@@ -192,10 +192,10 @@ function settingsOf(page, queue) {
             'Previous arguments, still accepted',
             h('span', { class: 'tags' }, tagsOf(queue.previous_arguments), button('Stop accepting', forget, { kind: 'small' })),
         ],
-        ['Policy', queue.policy ? h('a', { href: link(['policies']) }, queue.policy) : none],
+        ['Policy', queue.policy ? h('a', { href: link(['policies']) }, queue.policy) : none()],
         [
             'Operator policy',
-            queue.operator_policy ? h('a', { href: link(['policies'], { tab: 'operator' }) }, queue.operator_policy) : none,
+            queue.operator_policy ? h('a', { href: link(['policies'], { tab: 'operator' }) }, queue.operator_policy) : none(),
         ],
         Object.keys(effective).length > 0 && [
             'Effective policy definition',

@@ -130,7 +130,8 @@ function effectsView({ changes, messages_expired: expired, messages_dropped: dro
         'div',
         { class: 'form' },
         definitionList(changes.map((it) => [it.argument, h('span', {}, shown(it.old), ' → ', shown(it.new))])),
-        expired !== null && h('p', {}, `At once: ${plural(expired, 'message')} expired, ${count(dropped)} dropped by a length limit.`),
+        expired !== null &&
+            h('p', {}, `At once: ${plural(expired, 'message')} expired, ${count(dropped)} dropped by a length limit.`),
         notes.map((note) => h('p', {}, note)),
         loss && h('p', { class: 'failure' }, loss),
     );
