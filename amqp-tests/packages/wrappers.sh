@@ -10,6 +10,7 @@ unset WARREN_BIN
 
 python3 -m venv "$project/python"
 "$project/python/bin/pip" install --quiet --disable-pip-version-check --no-index "$packages"/*.whl
+amqp-tests/packages/restart.sh "$project/python/bin/warren"
 "$project/python/bin/pip" install --quiet --disable-pip-version-check --constraint amqp-tests/python/requirements.txt \
     pika pytest pytest-timeout
 cp examples/python/test_unpaid_order.py amqp-tests/packages/test_wrappers.py examples/node/{*.test.js,package*.json} "$project"
