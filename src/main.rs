@@ -109,7 +109,10 @@ fn main() -> ExitCode {
 
 fn exit_code(result: Result<(), CliError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
-    print_warning(&error.text);
+    // An error without a text has been reported in another format.
+    if !error.text.is_empty() {
+        print_warning(&error.text);
+    }
     ExitCode::from(error.code)
 }
 

@@ -120,7 +120,7 @@ fn guest_is_no_loopback_user_but_closed_to_web_pages_while_it_has_its_default_pa
 #[test]
 fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
     let mut container = Container::new();
-    container.put(CONF, "hipe_compile = false\ncluster_name = $(NOT_SET)\nlog.console.level = warning\n");
+    container.put(CONF, "hipe_compile = false\nmotd_file = $(NOT_SET)\nlog.console.level = warning\n");
     container.put(
         "etc/rabbitmq/advanced.config",
         "% {cluster_nodes, []}\n[{rabbit, [{auth_backends, [rabbit_auth_backend_internal]}]}, {kernel, [{a, 1}]}].",
@@ -130,7 +130,7 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
     container.set("RABBITMQ_DIST_PORT", "25673");
     container.start();
     let [warning] = &container.lines_with("are ignored")[..] else { panic!("several warnings") };
-    for name in ["hipe_compile", "cluster_name", "kernel.a", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_DIST_PORT"] {
+    for name in ["hipe_compile", "motd_file", "kernel.a", "RABBITMQ_ERLANG_COOKIE", "RABBITMQ_DIST_PORT"] {
         assert!(warning.contains(name), "{name} is not in {warning}");
     }
     assert!(!warning.contains("listeners") && !warning.contains("crumbs"), "{warning}");
@@ -139,6 +139,37 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
         plugins.len() == 2 && plugins[0].contains("rabbitmq_stream") && plugins[1].contains("rabbitmq_top")
     );
     assert!(container.log().contains(STARTUP_LINE) && !container.log().contains("INFO"));
+}
+
+#[test]
+fn an_unknown_setting_prevents_the_start_until_it_is_waived() {
+    let mut container = Container::new();
+    container.put(CONF, "default_policies.operator.a.max_length = 5\ncluster_name = paris\n");
+    container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_management, rabbitmq_sharding].\n");
+    let (error, keys) = (container.refusal(), "default_policies.operator,rabbitmq_sharding");
+    assert!(error.contains(&format!("WARREN_IGNORE_RABBITMQ_SETTINGS={keys}")), "{error}");
+    container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", keys);
+    container.start();
+    assert_eq!(container.lines_with("default_policies.operator.a.max_length").len(), 1);
+    assert_eq!(container.http().get("/cluster-name").1["name"], "paris");
+}
+
+#[test]
+fn the_tools_answer_puppet_and_scripts_that_read_json() {
+    let mut container = Container::new();
+    container.start();
+    for (password, is_refused) in [("guest", false), ("other", true)] {
+        let check = format!(
+            r#"rabbit_access_control:check_user_pass_login(list_to_binary("guest"), list_to_binary("{password}"))."#
+        );
+        let output = output_of(container.command("rabbitmqctl").args(["eval", &check]), "").expect_success();
+        assert_eq!(output.out.contains("refused"), is_refused, "{}", output.out);
+    }
+    let passed = container.run("rabbitmq-queues check_if_node_is_quorum_critical --formatter json");
+    assert_eq!(passed.expect_success().json()["result"], "ok");
+    let failed = container.run("rabbitmq-diagnostics check_port_listener 1 --formatter json");
+    let report: serde_json::Value = serde_json::from_str(&failed.err).expect("JSON");
+    assert_eq!((failed.code, &report["result"]), (69, &"error".into()));
 }
 
 #[test]
@@ -191,6 +222,12 @@ fn the_start_is_refused_where_ignoring_a_setting_would_weaken_security_or_split_
             "cluster_formation.classic_config.nodes.1 = a@b",
             "cluster_formation.classic_config",
             "clusters.md",
+        ),
+        (
+            advanced,
+            "[{rabbitmq_shovel, [{shovels, [{out, [{ack_mode, on_confirm}]}]}]}].",
+            "shovels.out",
+            "shovels.md",
         ),
         (CONF, "auth_mechanisms.1 = EXTERNAL", "auth_mechanisms.1", "operating.md"),
         (CONF, "default_permissions.write = ^$", "default_permissions.write", "containers.md"),

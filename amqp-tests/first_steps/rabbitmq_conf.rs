@@ -96,6 +96,20 @@ fn ignored_keys_become_comments() {
 }
 
 #[test]
+fn the_configuration_of_the_kubernetes_operator_is_accepted_for_one_node() {
+    let conf = |nodes: u8| {
+        format!(
+            "queue_master_locator = min-masters\ndisk_free_limit.absolute = 2GB\ncluster_partition_handling = pause_minority\n\
+             cluster_formation.peer_discovery_backend = rabbit_peer_discovery_k8s\ncluster_formation.k8s.host = kubernetes.default\n\
+             cluster_formation.target_cluster_size_hint = {nodes}\ncluster_name = shop\nauth_mechanisms.1 = PLAIN\n\
+             total_memory_available_override_value = 1717986919\nlog.file = false\nmqtt.tcp_listen_options.backlog = 4096"
+        )
+    };
+    assert!(translate(&conf(1)).expect_success().out.contains(r#"cluster_name = "shop""#));
+    assert_eq!(translate(&conf(3)).code, 1);
+}
+
+#[test]
 fn errors_name_the_key_of_rabbitmq_and_its_line() {
     for (conf, expected) in [
         ("\nheartbeat = soon", ["heartbeat (", "line 2): limits.heartbeat_s is \"soon\""]),

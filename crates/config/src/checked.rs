@@ -69,6 +69,8 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// Node name, as operators see it.
     pub name: String,
+    /// The name of the cluster, unless the global parameter gives another; `None` generates one.
+    pub cluster_name: Option<String>,
     /// Number of shards; 0 means one per core.
     pub shards: u16,
     /// Time after which a single node finalizes an upgrade; 0 means only by command.
@@ -92,6 +94,7 @@ impl Node {
             is_temporary: false,
             data_dir: section.optional_text("data_dir").ok_or_else(no_directory)?,
             name: name_in_cluster.unwrap_or(name),
+            cluster_name: section.optional_text("cluster_name"),
             shards: section.number("shards", 0..=1024)?,
             finalize_upgrade_after_s: section.number("finalize_upgrade_after_s", 0..=31_536_000)?,
             default_queue_type: section.choice("default_queue_type", &queue_types)?,

@@ -20,7 +20,7 @@ const APPLICATIONS: [(&str, &str); 8] = [
 ];
 
 /// Keys that have another name in `rabbitmq.conf`.
-const RENAMED: [(&str, &str); 17] = [
+const RENAMED: [(&str, &str); 18] = [
     ("cluster_nodes", "cluster_formation.classic_config.nodes"),
     ("definitions.local_path", "definitions.local.path"),
     ("disk_free_limit.mem_relative", "disk_free_limit.relative"),
@@ -28,6 +28,10 @@ const RENAMED: [(&str, &str); 17] = [
     ("management.tcp_config", "management.tcp"),
     ("prometheus.ssl_config", "prometheus.ssl"),
     ("prometheus.tcp_config", "prometheus.tcp"),
+    (
+        "quorum_relaxed_checks_on_redeclaration",
+        "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration",
+    ),
     ("ssl_listeners", "listeners.ssl"),
     ("mqtt.ssl_listeners", "mqtt.listeners.ssl"),
     ("mqtt.tcp_listeners", "mqtt.listeners.tcp"),

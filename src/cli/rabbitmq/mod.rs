@@ -9,7 +9,7 @@
 //!
 //! - `sources`: finds RabbitMQ's files and reads its variables; `conf`: the format of `rabbitmq.conf`
 //! - `erlang`, `erlang_settings`: the format of `advanced.config`; `env_file`: values of variables from `rabbitmq-env.conf`
-//! - `translate`: Warren's settings for RabbitMQ's; `refusals`: the settings that must not be ignored
+//! - `translate`: Warren's settings for RabbitMQ's; `harmless`: those that may be ignored; `refusals`: all others
 //! - `data_dir`: the place of the data and its owner; `node_name`: RabbitMQ's name for this node
 //! - `detached`: the server in the background; `expected_files`: files of RabbitMQ for which scripts look
 //! - `ctl`: `rabbitmqctl` and the tools like it; `equivalents`: hints for their other commands
@@ -24,6 +24,7 @@ mod equivalents;
 mod erlang;
 mod erlang_settings;
 mod expected_files;
+mod harmless;
 mod node_name;
 mod plugins;
 mod refusals;
@@ -174,7 +175,7 @@ pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
     let keys = translation.ignored.iter().map(|entry| entry.name());
     let settings = keys.chain(ignored.iter().map(String::as_str)).collect::<Vec<_>>().join(", ");
     if !settings.is_empty() {
-        tracing::warn!(settings, "these settings of RabbitMQ are ignored ({GUIDE})");
+        tracing::warn!(settings, "these settings of RabbitMQ are ignored ({REFERENCE})");
     }
     for plugin in plugins.iter().filter(|plugin| !plugins::is_built_in(plugin)) {
         tracing::warn!(plugin, "this plugin of RabbitMQ is enabled, but Warren does not have it ({GUIDE})");

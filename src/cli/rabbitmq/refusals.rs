@@ -1,9 +1,13 @@
-//! Settings of RabbitMQ that Warren does not have and must not ignore, because the broker would admit more clients than
-//! the operator wanted, or because each node of a cluster would run alone with a part of the messages.
+//! Stops the start for each setting of RabbitMQ that is neither translated nor [harmless](super::harmless). A broker that
+//! ignored it might look healthy while messages go astray, or admit more clients than the operator wanted.
 
-use super::GUIDE;
 use super::conf::{Entries, Entry, is_below};
-use super::node_name;
+use super::harmless::is_harmless;
+use super::{GUIDE, REFERENCE, node_name};
+use crate::cli::access::variable;
+
+/// The variable with the settings that the operator allows Warren to ignore, separated by commas.
+const IGNORE_VARIABLE: &str = "WARREN_IGNORE_RABBITMQ_SETTINGS";
 
 const NODES: &str = "cluster_formation.classic_config.nodes";
 const USERS: &str = "docs/guides/operating.md";
@@ -17,10 +21,59 @@ const PERMISSIONS: (&str, &str) = (
     GUIDE,
 );
 
-/// Fails for the first entry that must not be ignored.
-pub(super) fn check(entries: &Entries) -> Result<(), String> {
-    let found = entries.iter().find_map(|entry| Some((entry, reason(entry, entries)?)));
-    found.map_or(Ok(()), |(entry, reason)| Err(refusal(&entry.describe(), reason)))
+/// Whether the operator allows Warren to ignore an entry that it would refuse.
+fn is_waived(entry: &Entry) -> bool {
+    let names = variable(IGNORE_VARIABLE).unwrap_or_default();
+    names.split([',', ' ']).any(|name| is_below(entry.key(), name.trim_end_matches(".*")))
+}
+
+/// Fails for the first entry for which Warren has another way, unless it is waived. Removes and returns the waived ones, so
+/// that they are not translated.
+pub(super) fn check(entries: &mut Entries) -> Result<Vec<Entry>, String> {
+    let mut waived = Vec::new();
+    for (entry, (reason, document)) in
+        entries.iter().filter_map(|entry| Some((entry, reason(entry, entries)?)))
+    {
+        if !is_waived(entry) {
+            let (setting, waiver) = (entry.describe(), waiver(&[family(entry)]));
+            return Err(format!(
+                "the setting {setting} cannot be translated: {reason}. Remove it, or set {waiver} to start without it. \
+                 See {document}"
+            ));
+        }
+        waived.push(entry.clone());
+    }
+    waived.iter().for_each(|entry| entries.remove_below(entry.key()));
+    Ok(waived)
+}
+
+/// Fails unless all entries that the translation has left are harmless or waived.
+pub(super) fn check_untranslated(entries: &Entries) -> Result<(), String> {
+    let mut refused: Vec<_> =
+        entries.iter().filter(|entry| !is_harmless(entry) && !is_waived(entry)).collect();
+    refused.dedup_by_key(|entry| family(entry).to_owned());
+    if refused.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "Warren cannot translate these settings, and messages or access may depend on them: {}. Remove them, or set {} \
+         to start without them. See {REFERENCE}",
+        refused.iter().map(|entry| entry.describe()).collect::<Vec<_>>().join(", "),
+        waiver(&refused.into_iter().map(family).collect::<Vec<_>>())
+    ))
+}
+
+/// Returns the first two parts of a key, because one shovel or one policy consists of many entries.
+fn family(entry: &Entry) -> &str {
+    let key = entry.key();
+    key.match_indices('.').nth(1).map_or(key, |(end, _)| &key[..end])
+}
+
+/// Returns the assignment that waives these keys too.
+fn waiver(keys: &[&str]) -> String {
+    let all: Vec<_> =
+        variable(IGNORE_VARIABLE).into_iter().chain(keys.iter().map(ToString::to_string)).collect();
+    format!("{IGNORE_VARIABLE}={}", all.join(","))
 }
 
 /// Returns why an entry is refused, and the document that explains Warren's way.
@@ -32,8 +85,13 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         (_, "internal" | "rabbit_auth_backend_internal") if is("auth_backends") => return None,
         _ if is("auth_backends") => BACKENDS,
         _ if is("auth_oauth2") => OAUTH2,
-        // Only the list of nodes in the file can be known to have no other node.
-        ("cluster_formation.peer_discovery_backend", method) if !method.ends_with("classic_config") => {
+        // Whether other methods find other nodes is unknown, unless the size is given, as by the Kubernetes operator.
+        ("cluster_formation.peer_discovery_backend", method)
+            if !method.ends_with("classic_config")
+                && entries
+                    .get("cluster_formation.target_cluster_size_hint")
+                    .is_none_or(|it| it.value() != "1") =>
+        {
             CLUSTER
         }
         (_, node)
@@ -64,10 +122,18 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
                 GUIDE,
             )
         }
-        ("ssl_options.crl_check", check) if check != "false" => {
+        (key, check) if key.ends_with(".crl_check") && check != "false" => {
             ("Warren would accept revoked certificates", USERS)
         }
-        _ if is("ssl_options.verify_fun") => ("Warren cannot run this check of certificates", USERS),
+        (key, _) if key.ends_with("tcp_listen_options.ip") => {
+            ("Warren would listen on other addresses too; add the address to the listener instead", REFERENCE)
+        }
+        _ if is("ssl_options.verify_fun")
+            || is("ssl_options.sni_hosts")
+            || is("ssl_options.partial_chain") =>
+        {
+            ("Warren cannot run this check of certificates", USERS)
+        }
         (key, "true") if is_http && key.ends_with(".fail_if_no_peer_cert") => {
             ("Warren does not ask HTTP clients for certificates", USERS)
         }
@@ -77,11 +143,16 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         ("stomp.default_topic_exchange", name) if name != "amq.topic" => {
             ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/reference/stomp.md")
         }
+        _ if is("rabbitmq_shovel.shovels") => {
+            ("Warren runs only dynamic shovels; add this one to the definitions", "docs/guides/shovels.md")
+        }
+        ("raft.data_dir" | "ra.data_dir" | "stream.data_dir" | "osiris.data_dir" | "mnesia.dir", _) => {
+            ("Warren keeps all messages in one folder; name it with WARREN_NODE__DATA_DIR", GUIDE)
+        }
+        (key, "true") if key.ends_with("proxy_protocol") => {
+            ("Warren reads the PROXY header of the addresses in proxy_protocol.trusted", USERS)
+        }
         ("prometheus.authentication.enabled", "true") => ("Warren's metrics need no login", "SECURITY.md"),
         _ => return None,
     })
-}
-
-fn refusal(setting: &str, (reason, document): (&str, &str)) -> String {
-    format!("the setting {setting} cannot be translated and must not be ignored: {reason}. See {document}")
 }

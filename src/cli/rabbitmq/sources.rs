@@ -10,7 +10,9 @@ use crate::cli::access::variable;
 use crate::process::load_definitions::files_in;
 
 /// Variables that stand for one key. Those for TLS are from images before RabbitMQ 3.9; Testcontainers sets them.
-const VARIABLES: [(&str, &str); 12] = [
+const VARIABLES: [(&str, &str); 14] = [
+    ("RABBITMQ_QUORUM_DIR", "raft.data_dir"),
+    ("RABBITMQ_STREAM_DIR", "stream.data_dir"),
     ("RABBITMQ_DEFAULT_USER", "default_user"),
     ("RABBITMQ_DEFAULT_PASS", "default_pass"),
     ("RABBITMQ_DEFAULT_VHOST", "default_vhost"),
@@ -36,6 +38,11 @@ const IMPLIED: [(&str, &str, &str); 4] = [
 /// Variables that name a file with the value of a key. Without them the login would be `guest`.
 const FILE_VARIABLES: [(&str, &str); 2] =
     [("RABBITMQ_DEFAULT_USER_FILE", "default_user"), ("RABBITMQ_DEFAULT_PASS_FILE", "default_pass")];
+
+/// Plugins that change messages or their routes without a request. They count as settings, because no client would get
+/// an error if they were missing.
+const SILENT_PLUGINS: [&str; 3] =
+    ["rabbitmq_message_timestamp", "rabbitmq_routing_node_stamp", "rabbitmq_sharding"];
 
 /// Everything that is configured for RabbitMQ.
 pub(super) struct Sources {
@@ -108,6 +115,9 @@ impl Sources {
             self.take_variable(name)?;
         }
         self.plugins = plugins::read_list()?.1;
+        for plugin in self.plugins.iter().filter(|plugin| SILENT_PLUGINS.contains(&plugin.as_str())) {
+            self.entries.add(plugin, "true", "enabled_plugins");
+        }
         Ok(())
     }
 

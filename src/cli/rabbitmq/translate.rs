@@ -15,10 +15,11 @@ use super::refusals;
 pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 14] = [
+const SAME: [(&str, &str); 15] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
+    ("cluster_name", "node.cluster_name"),
     ("default_queue_type", "node.default_queue_type"),
     ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration", "node.relaxed_redeclaration"),
     ("heartbeat", "limits.heartbeat_s"),
@@ -40,8 +41,8 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    pub(super) fn of(entries: Entries) -> Result<Self, String> {
-        refusals::check(&entries)?;
+    pub(super) fn of(mut entries: Entries) -> Result<Self, String> {
+        let mut ignored = refusals::check(&mut entries)?;
         let mut translator = Translator { entries, overlays: Vec::new() };
         translator.logins()?;
         translator.limits()?;
@@ -55,7 +56,9 @@ impl Translation {
         translator.tls()?;
         translator.definitions()?;
         translator.log_level()?;
-        Ok(Self { ignored: translator.entries.iter().cloned().collect(), overlays: translator.overlays })
+        refusals::check_untranslated(&translator.entries)?;
+        ignored.extend(translator.entries.iter().cloned());
+        Ok(Self { ignored, overlays: translator.overlays })
     }
 
     /// Translates entries that set the threshold of one alarm.
@@ -150,6 +153,10 @@ impl Translator {
                 &entry,
             );
         }
+        if let Some(entry) = self.entries.take("connection_max")? {
+            let count = if entry.value() == "infinity" { "1000000" } else { entry.value() };
+            self.set("listener.connections_max", count, &entry);
+        }
         if let Some(entry) = self.entries.take("frame_max")? {
             let bytes = Some(size_bytes(&entry)?).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
             self.set("limits.frame_max_bytes", bytes.clamp(8192, 1 << 30), &entry);
@@ -163,6 +170,16 @@ impl Translator {
         if let Some(entry) = self.entries.take("mqtt.max_session_expiry_interval_seconds")? {
             // Ten years, the longest `x-expires`.
             let seconds = if entry.value() == "infinity" { "315360000" } else { entry.value() };
+            self.set("mqtt.session_expiry_s_max", seconds, &entry);
+        }
+        // The name of that setting before RabbitMQ 3.13.
+        if let Some(entry) = self.entries.take("mqtt.subscription_ttl")? {
+            let seconds = match entry.value() {
+                "undefined" => 315_360_000,
+                ms => {
+                    ms.parse::<u64>().map_err(|_| entry.invalid("a number of milliseconds"))?.div_ceil(1000)
+                }
+            };
             self.set("mqtt.session_expiry_s_max", seconds, &entry);
         }
         if let Some(entry) = self.entries.take("consumer_timeout")? {

@@ -149,7 +149,7 @@ pub enum Command {
     },
     /// Creates one of a vhost's two queues for undeliverable messages. No effect if it exists.
     CreateUndeliverableQueue { vhost: String, is_at_least_once: bool },
-    /// Sets the name that the cluster has without the global parameter `cluster_name`. No effect if it has one.
+    /// Sets the name that the cluster has without the global parameter `cluster_name`.
     SetDefaultClusterName { name: String },
     /// Creates a vhost's queue for the retained messages of MQTT. No effect if it exists.
     CreateRetainedQueue { vhost: String },

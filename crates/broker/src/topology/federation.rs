@@ -46,7 +46,7 @@ impl Topology {
     }
 
     pub(super) fn set_default_cluster_name(&mut self, name: String) -> Outcome {
-        if self.default_cluster_name.is_some() {
+        if self.default_cluster_name.as_ref() == Some(&name) {
             return Outcome::default();
         }
         self.default_cluster_name = Some(name.clone());
@@ -56,8 +56,16 @@ impl Topology {
     /// Refuses another name while exchanges are federated. Their queues upstream are named after the cluster, so the
     /// messages that wait there would be left behind, and would be joined by all later ones.
     pub(super) fn check_cluster_name(&self, command: &Command) -> Result<(), AmqpError> {
-        let Command::PutParameter { name, value } = command else { return Ok(()) };
-        if name != CLUSTER_NAME || self.cluster_name_with(value.as_deref()) == self.cluster_name() {
+        let new_name = match command {
+            Command::PutParameter { name, value } if name == CLUSTER_NAME => {
+                self.cluster_name_with(value.as_deref())
+            }
+            Command::SetDefaultClusterName { name } if self.parameter(CLUSTER_NAME).is_none() => {
+                Some(name.clone())
+            }
+            _ => return Ok(()),
+        };
+        if new_name == self.cluster_name() {
             return Ok(());
         }
         let first_link = |vhost: &str| {

@@ -291,7 +291,8 @@ fn connections(node: &NodeStats) -> Response {
 }
 
 /// The seeds are the initial nodes of the cluster, so their number is the target size.
-async fn reached_target_cluster_size(_: Caller, State(api): State<Api>) -> ApiResult {
+/// Needs no login, because RabbitMQ's Kubernetes operator uses it as the startup probe.
+async fn reached_target_cluster_size(State(api): State<Api>) -> ApiResult {
     let target = api.config.cluster.as_ref().map_or(1, |cluster| cluster.seeds.len());
     let online = api.control.cluster().status(false).await?.nodes.iter().filter(|node| node.is_up).count();
     if online >= target {

@@ -224,6 +224,9 @@ impl Node {
             }
             node.create_defaults(skip_default_user).await?;
         }
+        if is_up_to_date {
+            node.apply_cluster_name().await?;
+        }
         node.supervise_optional(
             "upgrade",
             finalize_when_due(Arc::clone(&node.shared), node.control().cluster()),
@@ -247,10 +250,12 @@ impl Node {
     async fn create_defaults(&self, skip_default_user: bool) -> Result<(), StartError> {
         let (control, failed) =
             (self.control(), |error: &dyn std::fmt::Display| StartError::System(error.to_string()));
-        // Federation tells sites apart by their names, and would take two with the same one for a loop.
-        let number = || warren_platform::random::u32().map_err(|error| failed(&error));
-        let name = format!("warren-{:08x}{:04x}", number()?, number()? >> 16);
-        control.apply(Command::SetDefaultClusterName { name }).await.map_err(|error| failed(&error))?;
+        if self.shared.topology().cluster_name().is_none() {
+            // Federation tells sites apart by their names, and would take two with the same one for a loop.
+            let number = || warren_platform::random::u32().map_err(|error| failed(&error));
+            let name = format!("warren-{:08x}{:04x}", number()?, number()? >> 16);
+            control.apply(Command::SetDefaultClusterName { name }).await.map_err(|error| failed(&error))?;
+        }
         let result = if skip_default_user {
             control
                 .apply(Command::CreateVhost { name: self.shared.config.security.default_vhost.clone() })
@@ -260,6 +265,19 @@ impl Node {
             control.create_default_user().await
         };
         result.map_err(|error| failed(&error))
+    }
+
+    /// Gives the cluster the name in the configuration, if there is one.
+    async fn apply_cluster_name(&self) -> Result<(), StartError> {
+        let configured = self.shared.config.node.cluster_name.clone();
+        let Some(name) = configured.filter(|name| *name != self.shared.cluster_name()) else { return Ok(()) };
+        let refusal = |error| {
+            let current = self.shared.cluster_name();
+            StartError::System(format!(
+                "{error}. To start now, set node.cluster_name to the present name, {current}"
+            ))
+        };
+        self.control().apply(Command::SetDefaultClusterName { name }).await.map(drop).map_err(refusal)
     }
 
     /// Returns whether the node has no vhost and at most the default user. An empty user list alone is no

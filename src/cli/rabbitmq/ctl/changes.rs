@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use warren_management::definitions::Boundary;
 
+use super::super::erlang::Term;
 use super::call::Call;
 use super::format::name_of_pid;
 use super::node::LONG_TIMEOUT;
@@ -14,13 +15,14 @@ use super::{Command, EXIT_BAD_DATA, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, O
 use crate::cli::definitions;
 use crate::cli::error::CliError;
 use crate::cli::http::encode_segment;
-use crate::cli::output::{field_text, items, print_warning};
+use crate::cli::output::{field_text, items, print_line, print_warning};
 use crate::cli::private_file::PrivateFile;
 use crate::cli::terminal::Line;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Command] = &[
     command("add_user USER [PASSWORD]", r#"Adding user "{USER}" ..."#, add_user),
+    command("eval EXPRESSION", "", check_password_for_puppet),
     command("authenticate_user USER [PASSWORD]", r#"Authenticating user "{USER}" ..."#, authenticate_user),
     command("change_password USER [PASSWORD]", r#"Changing password for user "{USER}" ..."#,
         |call| change_user(call, password_fields(call)?)),
@@ -155,6 +157,26 @@ fn authenticate_user(call: &Call<'_>) -> Outcome {
         return Err(CliError::new(EXIT_BAD_DATA, call.text(r#"failed to authenticate user "{USER}""#)));
     }
     call.print_message("Success");
+    Ok(())
+}
+
+/// Warren runs no Erlang. It knows only the expression with which Puppet's module checks a password, and Puppet looks only
+/// for the word "refused" in the result.
+fn check_password_for_puppet(call: &Call<'_>) -> Outcome {
+    let login = || {
+        let expression = call.value("EXPRESSION").trim();
+        let strings =
+            expression.strip_prefix("rabbit_access_control:check_user_pass_login(list_to_binary(")?;
+        let strings = strings.strip_suffix(")).")?.replacen("\"), list_to_binary(\"", "\", \"", 1);
+        let pair = Term::parse(&format!("{{{strings}}}")).ok()?;
+        let (user, password) = pair.pair()?;
+        Some(json!({"user": user, "password": password.text()?}))
+    };
+    let unknown =
+        "this is Warren, not RabbitMQ; eval runs no Erlang, except the check of a password that Puppet sends";
+    let login = login().ok_or_else(|| CliError::new(EXIT_USAGE, unknown))?;
+    let is_accepted = call.client().call("POST", "local/authenticate", Some(&login))? == true;
+    print_line(if is_accepted { "{ok,user}" } else { "{refused,\"invalid credentials\"}" });
     Ok(())
 }
 

@@ -12,7 +12,7 @@ use super::call::Call;
 use super::{Command, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Outcome, command};
 use crate::cli::error::CliError;
 use crate::cli::http::{ApiClient, encode_segment, reason};
-use crate::cli::output::{cell_text, field_text, items, print_line};
+use crate::cli::output::{cell_text, field_text, items, print_line, print_progress};
 use crate::cli::terminal::Line;
 
 /// Time for which the commands that wait do so, unless `--timeout` is given. It is that of RabbitMQ's `await_startup`.
@@ -36,6 +36,9 @@ pub(super) const COMMANDS: &[Command] = &[
     command("check_protocol_listener PROTOCOL", "", |call| report(call, &["protocol-listener/{PROTOCOL}"])),
     command("check_certificate_expiration", "", check_certificates),
     command("check_if_node_is_quorum_critical", "", |call| report(call, &["node-is-quorum-critical"])),
+    command("check_if_node_is_mirror_sync_critical", "", |call| report(call, &["node-is-quorum-critical"])),
+    command("check_for_quorum_queues_without_an_elected_leader", "",
+        |call| report(call, &["quorum-queues-without-elected-leaders/vhost/{vhost}"])),
     command("await_startup", "", |call| await_check(call, "is-in-service")),
     // The control socket leads to the node, so the file with its process ID is not read.
     command("wait [FILE]", "", |call| await_check(call, "is-in-service")),
@@ -74,11 +77,25 @@ fn check(call: &Call<'_>, checks: &[&str]) -> Outcome {
 }
 
 fn report(call: &Call<'_>, checks: &[&str]) -> Outcome {
-    check(call, checks).map(|()| call.remark("The check has passed"))
+    report_with(call, checks, "The check has passed")
+}
+
+/// As in RabbitMQ, the JSON for a failed check goes to standard error.
+fn report_with(call: &Call<'_>, checks: &[&str], success: &str) -> Outcome {
+    match (check(call, checks), call.arguments().formatter()) {
+        (Ok(()), Formatter::Json) => Line::json(&json!({"result": "ok", "message": success})).print(),
+        (Ok(()), _) => call.remark(success),
+        (Err(error), Formatter::Json) if error.code == EXIT_UNAVAILABLE => {
+            print_progress(Line::json(&json!({"result": "error", "message": error.text})).as_str());
+            return Err(CliError::new(error.code, ""));
+        }
+        (Err(error), _) => return Err(error),
+    }
+    Ok(())
 }
 
 fn check_running(call: &Call<'_>) -> Outcome {
-    check(call, &["is-in-service"]).map(|()| call.remark(RUNNING))
+    report_with(call, &["is-in-service"], RUNNING)
 }
 
 fn check_certificates(call: &Call<'_>) -> Outcome {

@@ -104,7 +104,7 @@ fn links_above_the_limit_are_left_out_but_do_not_count_as_removed() {
 #[test]
 fn the_name_of_the_cluster_stays_while_exchanges_are_federated() {
     let mut fixture = with_upstreams();
-    for name in ["first", "second"] {
+    for name in ["generated", "first"] {
         fixture.apply(Command::SetDefaultClusterName { name: name.to_owned() });
     }
     let restored =
@@ -118,6 +118,8 @@ fn the_name_of_the_cluster_stays_while_exchanges_are_federated() {
     fixture.apply(policy(&json!({"federation-upstream": "oslo"})));
     assert!(fixture.error_of(rename("paris")).contains("while exchange 'x' in vhost '/' is federated"));
     fixture.topology.check_request(&rename("first"), usize::MAX).unwrap();
+    let configured = Command::SetDefaultClusterName { name: "paris".to_owned() };
+    assert!(fixture.error_of(configured).contains("is federated"));
 }
 
 #[test]
