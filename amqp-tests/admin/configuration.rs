@@ -303,7 +303,7 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
 fn the_version_contains_build_details() {
     let output = Command::new(program()).arg("--version").output().expect("the program runs");
     let version = String::from_utf8(output.stdout).expect("text");
-    for text in ["warren 0.1.0", "commit:", "target:", "rustc 1."] {
+    for text in [concat!("warren ", env!("CARGO_PKG_VERSION")), "commit:", "target:", "rustc 1."] {
         assert!(version.contains(text), "{version}");
     }
     assert!(["profile: release", "profile: dist"].iter().any(|text| version.contains(text)), "{version}");
