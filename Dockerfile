@@ -3,20 +3,22 @@
 #   docker build -t warren .
 #   docker build -t warren:rabbitmq --target rabbitmq .
 
-FROM docker.io/library/rust:1.100-bookworm AS build
+FROM docker.io/library/rust:1.100.1-bookworm AS build
 WORKDIR /source
 COPY . .
 # Shown by `warren --version`.
 ARG WARREN_COMMIT
-# 1 for profile-guided optimisation, which doubles the time of the build.
-ARG WARREN_PGO
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/root/.cache/warren \
     scripts/package /packages
 
+# A release replaces this stage with the packages that it has tested: --build-context packages=DIR
+FROM scratch AS packages
+COPY --from=build /packages /
+
 FROM docker.io/library/debian:bookworm-slim AS installed
 # The user has a fixed ID, so that volumes stay readable by later images.
-RUN --mount=from=build,source=/packages,target=/packages \
+RUN --mount=from=packages,target=/packages \
     useradd --uid 5672 --home-dir /var/lib/warren warren \
     && apt-get update \
     && apt-get install -y /packages/*.deb \

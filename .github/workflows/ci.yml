@@ -22,7 +22,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     container:
       # A fixed version, because each new one has new lints, which would fail changes that have nothing to do with them.
-      image: rust:1.100-bookworm
+      image: rust:1.100.1-bookworm
       # A skipped test fails CI, and those that mount disks or create network namespaces need root with all its rights.
       options: --privileged --init --shm-size 2g
     timeout-minutes: 120

@@ -17,7 +17,7 @@ jobs:
   packages:
     runs-on: ${{ inputs.runner }}
     # The packages need the glibc of the system that builds them, and Debian 12 has an older one than the runners.
-    container: rust:1.100-bookworm
+    container: rust:1.100.1-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -30,12 +30,12 @@ jobs:
           path: dist
           if-no-files-found: error
 
-  # All tests, with the long ones, against the program that will be published.
+  # Tests the program that will be published. The measurements are left out, because other jobs share the runner.
   long:
     needs: packages
     runs-on: ${{ inputs.runner }}
     container:
-      image: rust:1.100-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --shm-size 2g
     timeout-minutes: 150
     steps:
@@ -51,13 +51,18 @@ jobs:
       - run: scripts/release long /tmp/files
 
   images:
+    needs: packages
     runs-on: ${{ inputs.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: scripts/release images images.tar
+      - uses: actions/download-artifact@v4
+        with:
+          name: files-linux-${{ inputs.architecture }}
+          path: /tmp/files
+      - run: scripts/release images /tmp/files images.tar
       - uses: actions/upload-artifact@v4
         with:
           name: images-${{ inputs.architecture }}

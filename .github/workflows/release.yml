@@ -69,7 +69,7 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 26
-      - run: rustup default 1.100
+      - run: rustup default 1.100.1
       - run: scripts/release macos dist
       - uses: actions/upload-artifact@v4
         with:

@@ -386,6 +386,19 @@ fn the_published_program_is_optimised_throughout() {
 }
 
 /// `cargo build --workspace` combines the features of all packages, so the program would get the limits for tests.
+/// A release must be built by the compiler with which CI has tested, down to the patch level.
+#[test]
+fn workflows_and_images_use_one_version_of_rust() {
+    let mut versions = Vec::new();
+    for file in entries(".github/workflows").into_iter().chain([root().join("Dockerfile")]) {
+        let text = read(&file);
+        let rests = ["rust:", "rustup default "].into_iter().flat_map(|prefix| text.split(prefix).skip(1));
+        versions.extend(rests.filter_map(|rest| rest.split(['-', '\n']).next()).map(str::to_owned));
+    }
+    versions.dedup();
+    assert!(matches!(&versions[..], [version] if version.split('.').count() == 3), "{versions:?}");
+}
+
 #[test]
 fn only_tests_have_small_limits() {
     let has_them = |package: &PathBuf| {
