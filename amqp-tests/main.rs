@@ -1,6 +1,6 @@
 //! Black-box tests: they start the real broker and connect over TCP, with a raw AMQP client or with lapin.
 //!
-//! "behaviour 48" in a comment refers to number 48 in `docs/reference/behaviours.md`.
+//! "behaviour 48" in a comment refers to number 48 in `docs/internals/behaviours.md`.
 //!
 //! Most of a test is waiting, so `scripts/test` runs several for each core, and fewer of those in `cluster`. A test must
 //! therefore wait for a condition, not for a time. Two marks change when a test runs:

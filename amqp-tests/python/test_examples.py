@@ -172,7 +172,7 @@ def test_the_tutorial_of_another_language_works(language, tmp_path, channel):
         ("change-a-queue", "warren delete queue quotes --yes"),
         ("policies", "warren delete policy short"),
         ("shovels", "warren delete parameter shovel to-paris; warren delete vhost paris --yes"),
-        ("several-sites", "warren delete vhost paris --yes; warren delete vhost oslo --yes"),
+        ("federation", "warren delete vhost paris --yes; warren delete vhost oslo --yes"),
         ("undeliverable-messages", "warren undeliverable delete --source offers --yes"),
     ],
     ids=["alter", "policies", "shovels", "sites", "undeliverable"],

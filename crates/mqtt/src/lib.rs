@@ -1,5 +1,5 @@
 //! MQTT 3.1, 3.1.1 and 5.0 as a [translator](warren_protocol::translation) to AMQP 0-9-1. The OASIS standard and Mosquitto
-//! decide the behaviour, and RabbitMQ the mapping to exchanges; `docs/reference/mqtt.md` has the details. Section numbers refer
+//! decide the behaviour, and RabbitMQ the mapping to exchanges; `docs/guides/mqtt.md` has the details. Section numbers refer
 //! to the standard for 5.0.
 //!
 //! | MQTT | AMQP 0-9-1 |

@@ -22,7 +22,7 @@ use crate::wire::{self, CHECKS, FOUND};
 
 /// The names of the queues and users of dialogues begin with this.
 pub(crate) const PREFIX: &str = "dialogue";
-/// docs/reference/clusters.md promises a failover "usually within a second". This leaves time for two more elections.
+/// docs/guides/clusters.md promises a failover "usually within a second". This leaves time for two more elections.
 const FAILOVER_MS: u64 = 3_000 * SLOWNESS;
 /// A new leader delivers nothing for a second while a silent node may still report its consumers. If the leaders are then
 /// balanced, the next one waits again.

@@ -1,5 +1,5 @@
 //! STOMP 1.0 to 1.2 as a [translator](warren_protocol::translation) to AMQP 0-9-1. The behaviour is that of RabbitMQ 4.2;
-//! `docs/reference/stomp.md` has the details.
+//! `docs/guides/stomp.md` has the details.
 //!
 //! | STOMP | AMQP 0-9-1 |
 //! |---|---|

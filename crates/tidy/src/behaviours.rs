@@ -1,4 +1,4 @@
-//! Checks `docs/reference/behaviours.md`: the numbers are complete, and each line names existing tests or says what is
+//! Checks `docs/internals/behaviours.md`: the numbers are complete, and each line names existing tests or says what is
 //! missing. Also checks the commands for single tests in the other documents.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::files::{files_below, read, root};
 
-const LIST: &str = "docs/reference/behaviours.md";
+const LIST: &str = "docs/internals/behaviours.md";
 
 /// Minimum number of lines; new ones are added at the end.
 const LINES: usize = 284;

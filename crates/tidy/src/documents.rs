@@ -89,19 +89,11 @@ fn every_page_is_in_the_summary() {
     assert_none(&missing.map(|page| format!("docs/SUMMARY.md lacks {}", page.display())).collect::<Vec<_>>());
 }
 
-/// The guide of a feature is one that has a reference page of the same name.
 #[test]
-fn feature_guides_have_a_diagram_an_example_and_three_things_to_know() {
-    let mut problems = Vec::new();
-    for guide in entries("docs/guides") {
-        if root().join("docs/reference").join(name(&guide)).exists() {
-            let text = read(&guide);
-            let parts = ["```mermaid", "## Example", "## Three things to know", "](../reference/"];
-            let missing = parts.iter().filter(|part| !text.contains(**part));
-            problems.extend(missing.map(|part| format!("{} lacks {part}", guide.display())));
-        }
-    }
-    assert_none(&problems);
+fn no_subject_has_both_a_guide_and_a_reference_page() {
+    let guides = entries("docs/guides").into_iter();
+    let doubled = guides.filter(|guide| root().join("docs/reference").join(name(guide)).exists());
+    assert_none(&doubled.map(|guide| format!("{} has a second page", guide.display())).collect::<Vec<_>>());
 }
 
 #[test]

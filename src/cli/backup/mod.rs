@@ -1,5 +1,5 @@
 //! `warren backup` and `warren restore`: definitions and messages of a running broker in one file. See
-//! `docs/reference/backup.md` for the guarantees, and `node::admin::messages::backup` for the node's part.
+//! `docs/guides/backup.md` for the guarantees, and `node::admin::messages::backup` for the node's part.
 //!
 //! - `save`, `restore`: the two commands
 //! - `definitions`: the part of the definitions that a command needs

@@ -138,10 +138,10 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
             ("Warren does not ask HTTP clients for certificates", USERS)
         }
         ("mqtt.ssl_cert_client_id_from", _) => {
-            ("Warren does not compare the client ID with the certificate", "docs/reference/mqtt.md")
+            ("Warren does not compare the client ID with the certificate", "docs/guides/mqtt.md")
         }
         ("stomp.default_topic_exchange", name) if name != "amq.topic" => {
-            ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/reference/stomp.md")
+            ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/guides/stomp.md")
         }
         _ if is("rabbitmq_shovel.shovels") => {
             ("Warren runs only dynamic shovels; add this one to the definitions", "docs/guides/shovels.md")

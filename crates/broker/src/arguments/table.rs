@@ -380,7 +380,7 @@ mod tests {
     use crate::arguments::{Objects, policy_keys, queue_arguments};
 
     const QUEUES_PAGE: &str = include_str!("../../../../docs/reference/queues-and-exchanges.md");
-    const POLICIES_PAGE: &str = include_str!("../../../../docs/reference/policies.md");
+    const POLICIES_PAGE: &str = include_str!("../../../../docs/guides/policies.md");
     const DIFFERENCES_PAGE: &str = include_str!("../../../../docs/reference/differences.md");
 
     /// Reads the table with this header. Each name in its first column is returned with the second column.

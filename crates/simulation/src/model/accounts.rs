@@ -40,7 +40,7 @@ impl Model {
                 });
             }
             (Sent::Withdrawal(_), true) => {}
-            // docs/reference/transactional-messages.md: "An exchange remembers outcomes for 24 hours"
+            // docs/guides/transactional-messages.md: "An exchange remembers outcomes for 24 hours"
             (Sent::Commit(id), false) if self.messages[id].released.is_some_and(|at| now() - at > DAY_MS) => {
             }
             (Sent::Message(id) | Sent::Commit(id) | Sent::Withdrawal(id), false) => self.nacked(id, channel),
@@ -89,7 +89,7 @@ impl Model {
     /// It must lie between the number of refusals that clients have seen, and that of the copies which may not be stored.
     /// Where each publish has one queue and an answer, these are the same number. Each dialogue may add one.
     ///
-    /// docs/reference/undeliverable-messages.md: "Every publish is stored, unroutable, or counted under a reason"
+    /// docs/guides/undeliverable-messages.md: "Every publish is stored, unroutable, or counted under a reason"
     pub(crate) fn check_refused_count(&mut self, counted: u64, dialogues: u64) {
         let ids = 0..self.messages.len();
         let is_certainly_refused = |id: &MessageId| {

@@ -39,7 +39,7 @@ impl Model {
 
     /// Whether a queue must be deleted once all clients have gone: it has had a consumer since its last declaration.
     ///
-    /// docs/reference/clusters.md: "it is deleted with its messages unless a consumer comes within 30 seconds"
+    /// docs/guides/clusters.md: "it is deleted with its messages unless a consumer comes within 30 seconds"
     pub(crate) fn is_abandoned(&self, queue: QueueId) -> bool {
         let (spec, place) = (&self.setup.queues[queue], Place::Queue(queue));
         // docs/reference/differences.md: "cancels this deletion"

@@ -136,8 +136,8 @@ impl Model {
 
     /// Whether a queue may have lost contact with a channel in a span. The failure of a leader is no reason for that.
     ///
-    /// docs/reference/clusters.md: "Consumers of other nodes keep their unacknowledged messages."
-    /// docs/reference/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
+    /// docs/guides/clusters.md: "Consumers of other nodes keep their unacknowledged messages."
+    /// docs/guides/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
     pub(super) fn may_lose_contact(&self, channel: ChannelId, queue: QueueId, from: Time, to: Time) -> bool {
         let (Channel { spec, opened, .. }, faults) = (&self.channels[channel], &self.history.faults);
         if self.setup.nodes == 1 {
@@ -167,8 +167,8 @@ impl Model {
 
     /// Whether the queue may have taken a delivery back in a span, or have got a late settlement of an earlier one.
     pub(super) fn may_be_taken_back(&self, copy: &Copy, queue: QueueId, from: Time, to: Time) -> bool {
-        // docs/reference/clusters.md: "Consumers first get the old messages, marked as redelivered"
-        // docs/reference/clusters.md: "keeps its messages, and the queue continues when it has settled them"
+        // docs/guides/clusters.md: "Consumers first get the old messages, marked as redelivered"
+        // docs/guides/clusters.md: "keeps its messages, and the queue continues when it has settled them"
         let is_kept = self.setup.queues[queue].features.iter().copied().any(Feature::restricts_unacked);
         // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message"
         let in_flight =
@@ -229,7 +229,7 @@ impl Model {
 
     /// Takes the messages of a consumer that has more than its prefetch, each with the time of its delivery.
     ///
-    /// docs/reference/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
+    /// docs/guides/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
     pub(crate) fn may_exceed_prefetch(
         &self,
         place: Place,

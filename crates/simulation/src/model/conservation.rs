@@ -80,7 +80,7 @@ impl Model {
 
     /// A delayed or committed message has arrived somewhere, even if bindings have changed during its wait.
     ///
-    /// docs/reference/undeliverable-messages.md: "No queue matches a dead letter, a message whose delay has ended, or a committed message."
+    /// docs/guides/undeliverable-messages.md: "No queue matches a dead letter, a message whose delay has ended, or a committed message."
     fn has_ended_its_wait(&self, id: MessageId) -> bool {
         let message = &self.messages[id];
         let is_owed = message.confirmed.is_some()
@@ -257,7 +257,7 @@ impl Model {
 
     /// Whether a message may have been removed as the user asked, before the time `left_by`.
     ///
-    /// docs/reference/undeliverable-messages.md: "`expired`, `rejected` and `drop_head` without a dead-letter exchange; `purged`, `queue_deleted`"
+    /// docs/guides/undeliverable-messages.md: "`expired`, `rejected` and `drop_head` without a dead-letter exchange; `purged`, `queue_deleted`"
     fn may_be_dropped(&self, id: MessageId, queue: QueueId, left_by: Time, search: &Search<'_>) -> bool {
         let (sent, reasons) = (self.messages[id].sent, self.reasons_before(id, queue, left_by));
         let is_dropped =
@@ -323,8 +323,8 @@ impl Model {
     }
 
     /// ARCHITECTURE.md: "A confirmed persistent message in a durable queue survives"
-    /// docs/reference/undeliverable-messages.md: "Transient messages of classic queues are only counted and logged."
-    /// docs/reference/clusters.md: "A replicated queue stores all its messages on disk"
+    /// docs/guides/undeliverable-messages.md: "Transient messages of classic queues are only counted and logged."
+    /// docs/guides/clusters.md: "A replicated queue stores all its messages on disk"
     fn may_lose_transient(&self, id: MessageId, queue: QueueId, may_be_undeliverable: bool) -> bool {
         let message = &self.messages[id];
         let may_end = |node| self.history.faults.may_have_ended(node, message.sent, Time::MAX);
@@ -352,7 +352,7 @@ impl Model {
 
     fn is_as_safe(&self, twin: MessageId, id: MessageId, queue: QueueId) -> bool {
         let spec = &self.setup.queues[queue];
-        // docs/reference/producer-sequences.md: "stores all messages as persistent"
+        // docs/guides/producer-sequences.md: "stores all messages as persistent"
         let stores_all = spec.has(Feature::Sequences) || self.may_be_replicated(queue);
         // A replicated queue makes its messages persistent, and they stay so as dead letters.
         let is_source = |source: &QueueId| {

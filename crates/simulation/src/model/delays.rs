@@ -13,7 +13,7 @@ impl Model {
         queues.iter().for_each(|queue| _ = waits.entry(*queue).or_insert_with(now));
     }
 
-    /// docs/reference/behaviours.md: "Moved to another queue => the TTL starts again there. Restart => the TTL keeps running."
+    /// docs/internals/behaviours.md: "Moved to another queue => the TTL starts again there. Restart => the TTL keeps running."
     pub(super) fn check_not_early(&self, delivery: &Delivery) -> Verdict {
         let (message, mut due) = (&self.messages[delivery.id], 0);
         for death in delivery.props.deaths() {

@@ -196,7 +196,7 @@ impl Model {
         self.check_repeated_death(delivery, queue)
     }
 
-    /// docs/reference/clusters.md: "repeated one is marked as redelivered, and so is one that a former leader sends late"
+    /// docs/guides/clusters.md: "repeated one is marked as redelivered, and so is one that a former leader sends late"
     fn check_repeated_death(&mut self, delivery: &Delivery, source: QueueId) -> Verdict {
         let deaths = delivery.props.deaths();
         // Otherwise the source may have had the message twice.
@@ -231,7 +231,7 @@ impl Model {
         self.setup.limits.is_sync_relaxed && self.history.faults.any(Harm::End, 0, now())
     }
 
-    /// docs/reference/streams.md: "An offset never refers to another message, not even after a crash."
+    /// docs/guides/streams.md: "An offset never refers to another message, not even after a crash."
     fn check_offset(&mut self, delivery: &Delivery, queue: QueueId, is_single: bool) -> Verdict {
         let offset = delivery.number_in("x-stream-offset").ok_or("it has no offset")?;
         let first = self.messages[delivery.id].copies.get(&delivery.place).and_then(|copy| copy.offset);
@@ -261,7 +261,7 @@ impl Model {
         Rule::Offsets.require(skipped.is_none(), || {
             format!("a consumer has skipped offsets of a stream: {skipped:?}")
         })?;
-        // docs/reference/streams.md: "After a leader change they continue where they were."
+        // docs/guides/streams.md: "After a leader change they continue where they were."
         let is_increasing = last.is_none_or(|last| last < offset);
         Rule::Offsets.require(is_increasing, || format!("the offset {offset} follows {last:?}"))
     }
@@ -277,7 +277,7 @@ impl Model {
             || self.history.transfers(0).filter(|(_, from, _)| *from == queue).count()
                 > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
         let may_have_returned = self.may_be_moved_into(delivery.id, queue);
-        // docs/reference/clusters.md: "`queue.declare` does not count these messages, and a purge does not delete them."
+        // docs/guides/clusters.md: "`queue.declare` does not count these messages, and a purge does not delete them."
         Rule::RemovalLasts.require(
             may_be_held
                 || may_have_returned

@@ -212,7 +212,7 @@ impl History {
     /// Whether the change is the deletion of a replicated queue whose consumer a fault may have ended, or of the source of
     /// a shovel.
     ///
-    /// docs/reference/clusters.md: "The time begins again with each new leader"
+    /// docs/guides/clusters.md: "The time begins again with each new leader"
     fn may_have_grace(&self, change: &Change) -> bool {
         let (Origin::LastConsumer | Origin::Shovel(..), Fact::Exists(queue)) = (change.origin, &change.fact)
         else {
@@ -222,7 +222,7 @@ impl History {
             Fact::Policy(of, features) => of == queue && features.contains(&Feature::Replicated),
             _ => false,
         };
-        // docs/reference/shovels.md: "An auto-delete source waits 30 seconds for its shovel"
+        // docs/guides/shovels.md: "An auto-delete source waits 30 seconds for its shovel"
         change.origin != Origin::LastConsumer
             || self.is_disturbed(change.sent, self.grace_ended) && self.changes.iter().any(replicates)
     }

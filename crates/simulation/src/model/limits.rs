@@ -17,8 +17,8 @@ pub(super) struct Seen {
 impl Model {
     pub(crate) fn found_empty(&mut self, place: Place, asked: Time) {
         let Place::Queue(queue) = place else { return };
-        // docs/reference/rate-limits.md: "Without a token, `basic.get` answers `get-empty`."
-        // docs/reference/message-groups.md: "`basic.get` can find nothing in a queue that is not empty"
+        // docs/guides/rate-limits.md: "Without a token, `basic.get` answers `get-empty`."
+        // docs/guides/message-groups.md: "`basic.get` can find nothing in a queue that is not empty"
         let withholds = |it| {
             matches!(
                 it,
@@ -59,7 +59,7 @@ impl Model {
         else {
             return Ok(());
         };
-        // docs/reference/clusters.md: "One that becomes full afterwards takes the messages all the same."
+        // docs/guides/clusters.md: "One that becomes full afterwards takes the messages all the same."
         let may_exceed = refuses
             && (message.transaction.is_some() || self.features(queue, 0).any(|it| it == Feature::Tenants))
             || self

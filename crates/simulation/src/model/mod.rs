@@ -273,7 +273,7 @@ impl Model {
 
     /// A shovel may be the last consumer of its source. If the queue goes with it, a later publish is unroutable, not lost.
     ///
-    /// docs/reference/behaviours.md: "Auto-delete queue => deleted when its last consumer ends, for any reason."
+    /// docs/internals/behaviours.md: "Auto-delete queue => deleted when its last consumer ends, for any reason."
     pub(crate) fn starts_shovel(&mut self, from: QueueId, to: QueueId) {
         self.asks(Fact::Shovel(from, to), true);
         if self.setup.queues[from].has(Feature::AutoDelete) {
@@ -493,7 +493,7 @@ impl Model {
     /// Returns the features that a queue has certainly had since a time. Of two limits, the lower one applies.
     ///
     /// docs/reference/queues-and-exchanges.md: "applies at once, to existing queues too"
-    /// docs/reference/policies.md: "A policy with a key for another type of queue does not match at all."
+    /// docs/guides/policies.md: "A policy with a key for another type of queue does not match at all."
     fn certain_features(&self, queue: QueueId, since: Time) -> impl Iterator<Item = Feature> {
         let spec = &self.setup.queues[queue];
         let fits = |feature: &Feature| match feature {
@@ -508,7 +508,7 @@ impl Model {
 
     /// Whether a migration may have moved what was in a queue, or with its consumers, at a time or later.
     ///
-    /// docs/reference/clusters.md: "A queue that drops duplicates is not migrated"
+    /// docs/guides/clusters.md: "A queue that drops duplicates is not migrated"
     fn may_migrate(&self, queue: QueueId, since: Time) -> bool {
         self.home_of(queue).is_some()
             && !self.setup.queues[queue].drops_duplicates()

@@ -23,7 +23,7 @@ pub(super) struct Seen {
 impl Model {
     /// Returns the function that sorts the messages of a queue into lanes.
     ///
-    /// docs/reference/message-groups.md: "the order of a group holds within each tenant"
+    /// docs/guides/message-groups.md: "the order of a group holds within each tenant"
     pub(super) fn lanes(&self, queue: QueueId) -> impl Fn(&Message) -> Lane + use<> {
         let is_keyed = |it| matches!(it, Feature::Priorities | Feature::Groups | Feature::Replicated);
         let has_keys =
@@ -88,7 +88,7 @@ impl Model {
         let has_priorities = (spec.has(Feature::Priorities)
             || spec.kind == QueueType::Quorum && !self.setup.is_rabbitmq)
             && !self.features(queue, 0).any(|it| matches!(it, Feature::Groups | Feature::Tenants));
-        // docs/reference/clusters.md: "Consumers first get the old messages, marked as redelivered, and then those published"
+        // docs/guides/clusters.md: "Consumers first get the old messages, marked as redelivered, and then those published"
         if !has_priorities || self.is_migrated(queue) || self.may_be_held_by_transfer(queue, message.sent) {
             return Ok(());
         }
@@ -138,8 +138,8 @@ impl Model {
             .then_some(at)
     }
 
-    /// docs/reference/message-groups.md: "unacknowledged messages per group, 1 to 65,535, all at one consumer"
-    /// docs/reference/message-groups.md: "A consumer that stays connected during a leader change keeps its deliveries."
+    /// docs/guides/message-groups.md: "unacknowledged messages per group, 1 to 65,535, all at one consumer"
+    /// docs/guides/message-groups.md: "A consumer that stays connected during a leader change keeps its deliveries."
     pub(super) fn check_group(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (key, spec) = (self.messages[delivery.id].spec.key, &self.setup.queues[queue]);
         if !spec.has(Feature::Groups) {
@@ -161,7 +161,7 @@ impl Model {
             .require(held.is_none(), || format!("message {held:?} of its group is not settled"))
     }
 
-    /// docs/reference/message-groups.md: "receives it again before later ones"
+    /// docs/guides/message-groups.md: "receives it again before later ones"
     pub(super) fn check_group_order(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let this = &self.messages[delivery.id];
         if !self.setup.queues[queue].has(Feature::Groups) || !this.is_routed_at_once() {

@@ -55,7 +55,7 @@ impl Model {
     /// Whether a shovel must empty its source once no client holds messages.
     pub(crate) fn must_shovel(&self, from: QueueId, to: QueueId) -> bool {
         let facts = [Fact::ShovelIsOn(from, to), Fact::Exists(from), Fact::Exists(to)];
-        // docs/reference/shovels.md: "So the shovel keeps its deliveries"
+        // docs/guides/shovels.md: "So the shovel keeps its deliveries"
         // That also holds for another shovel from this source, whose destination is missing or full.
         let is_stalled = |other: QueueId| {
             self.history.is_possible(Fact::ShovelIsOn(from, other), now())

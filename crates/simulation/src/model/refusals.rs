@@ -107,12 +107,12 @@ impl Model {
             {
                 true
             }
-            // docs/reference/clusters.md: "or the channel's node reached a new leader too late"
+            // docs/guides/clusters.md: "or the channel's node reached a new leader too late"
             (406, Some(_), Some(_)) if text.contains("too late") => {
                 Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now()))
             }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
-            // docs/reference/clusters.md: "`queue.delete` for that queue waits 5 s for them, and then fails with 406."
+            // docs/guides/clusters.md: "`queue.delete` for that queue waits 5 s for them, and then fails with 406."
             (406, ..) if !text.contains("free disk space") && !text.contains("keeps committed messages") => {
                 false
             }
@@ -124,7 +124,7 @@ impl Model {
         }
     }
 
-    /// docs/reference/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
+    /// docs/guides/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
     fn may_be_returned(&self, commit: CommitId, queue: QueueId) -> bool {
         self.commits[commit].settlements.iter().filter(|it| it.1 == Place::Queue(queue)).any(
             |(id, place, _)| {
@@ -137,7 +137,7 @@ impl Model {
 
     /// Whether a commit leaves out a message of a stream that its channel has got before one that it finishes.
     ///
-    /// docs/reference/clusters.md: "must acknowledge in order"
+    /// docs/guides/clusters.md: "must acknowledge in order"
     fn may_leave_gap(&self, commit: CommitId, channel: ChannelId, queue: QueueId) -> bool {
         let place = Place::Queue(queue);
         let settlements = self.commits[commit].settlements.iter();
@@ -165,7 +165,7 @@ impl Model {
         let (queues, opened) = (&self.setup.queues, self.channels[channel].opened);
         let may_refuse =
             |it| self.may_refuse(it) || self.may_migrate(it, opened) || !self.has_existed_since(it, opened);
-        // docs/reference/clusters.md: "queues that drop duplicates in more than one participant"
+        // docs/guides/clusters.md: "queues that drop duplicates in more than one participant"
         let has_two_places = queues.iter().filter(|spec| spec.drops_duplicates()).count() > 1;
         queues.iter().any(QueueSpec::has_named_consumers)
             || (0..queues.len()).any(may_refuse)
@@ -189,7 +189,7 @@ impl Model {
     /// Whether a node may have been without a majority for so long that it closes its connections, even idle ones.
     /// A queue whose own group still has a majority then gives their messages to others.
     ///
-    /// docs/reference/clusters.md: "are closed with 320 after `cluster.isolation_timeout_s` (20)"
+    /// docs/guides/clusters.md: "are closed with 320 after `cluster.isolation_timeout_s` (20)"
     fn may_be_dismissed(&self, node: NodeId) -> bool {
         let faults = &self.history.faults;
         let may_lack_majority = |at| {

@@ -7,7 +7,7 @@ impl Model {
     /// Whether a delivery may have left its queue before a time, and have been taken back since. A paused node still passes
     /// on what it had received.
     ///
-    /// docs/reference/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
+    /// docs/guides/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
     pub(super) fn may_be_stale(&self, delivery: &Delivery, queue: QueueId, before: Time) -> bool {
         let may_be_late = || {
             self.may_be_leaving(delivery.channel)
@@ -67,7 +67,7 @@ impl Model {
             .require(self.holder_of(copy, queue).is_none(), || "two consumers have it".to_owned())?;
         // If an earlier delivery has already shown that the settlement was undone, this one proves nothing.
         let Some(finished) = copy.finished.filter(|it| it.sent >= copy.last_timely.0) else { return Ok(()) };
-        // docs/reference/streams.md: "and all messages after an unacknowledged one"
+        // docs/guides/streams.md: "and all messages after an unacknowledged one"
         let has_reason = self.may_be_undone(finished, copy, queue)
             || Excuse::EarlierOffset.covers(is_stream && self.may_follow_open_message(delivery, queue));
         Rule::SettlementLasts
@@ -77,7 +77,7 @@ impl Model {
     /// However many jobs try to move a message, a target gets one copy without the flag `redelivered`. This is checked where
     /// the moves from one queue are its only way, and that queue has it once.
     ///
-    /// docs/reference/undeliverable-messages.md: "no later attempt gives the others a second copy"
+    /// docs/guides/undeliverable-messages.md: "no later attempt gives the others a second copy"
     pub(super) fn check_moved_once(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let message = &self.messages[delivery.id];
         let is_repeated = message.copies.get(&delivery.place).is_some_and(|copy| copy.was_unmarked);

@@ -84,7 +84,7 @@ impl Model {
 
     /// Whether the broker may have kept a message as undeliverable when it has left a queue.
     ///
-    /// docs/reference/undeliverable-messages.md: "The broker keeps messages that it has confirmed but cannot place."
+    /// docs/guides/undeliverable-messages.md: "The broker keeps messages that it has confirmed but cannot place."
     pub(super) fn may_be_unplaceable_from(&self, id: MessageId, queue: QueueId) -> bool {
         let (reasons, sent) = (self.reasons_to_leave(id, queue), self.messages[id].sent);
         let Some(target) = self.setup.queues[queue].dead_letter_target() else {
@@ -109,7 +109,7 @@ impl Model {
     /// Returns how many deliveries of a message may have failed: those that a consumer has given back, and one for each
     /// reader that may have left by its own doing, because it need not have seen the message.
     ///
-    /// docs/reference/clusters.md: "This does not count towards `x-delivery-limit`."
+    /// docs/guides/clusters.md: "This does not count towards `x-delivery-limit`."
     pub(super) fn failed_deliveries_max(&self, id: MessageId, queue: QueueId) -> usize {
         if self.may_get_moved_messages(queue) {
             return usize::MAX;
@@ -135,7 +135,7 @@ impl Model {
         self.check(reason != "cycle" || self.is_on_cycle(source), || {
             format!("q{source} reports a cycle, but is on none")
         });
-        // docs/reference/undeliverable-messages.md: "source is the queue that it was to reach"
+        // docs/guides/undeliverable-messages.md: "source is the queue that it was to reach"
         let may_lack_target = self.setup.queues[source].dead_letter_target().is_some()
             || !self.history.is_certain(Fact::Exists(source), 0, Time::MAX)
             || self.is_migrated(source)
@@ -202,7 +202,7 @@ impl Model {
 
     /// Whether a fault may have made an exchange pass a message on twice.
     ///
-    /// docs/reference/clusters.md: "A dead letter or a delayed message can arrive twice"
+    /// docs/guides/clusters.md: "A dead letter or a delayed message can arrive twice"
     fn may_be_repeated(&self, id: MessageId) -> bool {
         let message = &self.messages[id];
         message.delay_ms() > 0 && self.history.is_disturbed(message.sent + message.delay_ms(), now())
@@ -235,7 +235,7 @@ impl Model {
 
     /// Whether a queue can have stored a message only once, whatever the flag `redelivered` says.
     ///
-    /// docs/reference/clusters.md: "A failure can leave it there twice while it is moved, migrated,"
+    /// docs/guides/clusters.md: "A failure can leave it there twice while it is moved, migrated,"
     pub(super) fn has_one_copy(&self, id: MessageId, queue: QueueId) -> bool {
         let sent = self.messages[id].sent;
         let is_calm = !self.history.is_disturbed(sent, now());

@@ -102,7 +102,7 @@ impl Model {
     }
 
     /// docs/reference/queues-and-exchanges.md: "one consumer gets all messages, the next one takes over when it ends"
-    /// docs/reference/clusters.md: "so that an exclusive or single active consumer keeps its place"
+    /// docs/guides/clusters.md: "so that an exclusive or single active consumer keeps its place"
     fn check_single_active(&mut self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (shares, has_workers) =
             (self.shares.entry(queue).or_default(), self.setup.queues[queue].partition_index().is_some());
@@ -124,7 +124,7 @@ impl Model {
             .require(may_be_active, || format!("the consumer {former:?} is still active"))
     }
 
-    /// docs/reference/rate-limits.md: "at most `burst + t * rate / period` messages"
+    /// docs/guides/rate-limits.md: "at most `burst + t * rate / period` messages"
     fn check_rate(&self, queue: QueueId, tenant: Option<u8>, per_second: i32, burst: i32) -> Verdict {
         let departures = self.shares[&queue].departures.iter().rev();
         for (count, (since, _)) in (1..).zip(departures.filter(|(_, of)| tenant.is_none_or(|it| it == *of))) {
@@ -168,7 +168,7 @@ impl Model {
         self.shares[&queue].consumers.iter().filter(is_held).map(|(_, consumer)| *consumer)
     }
 
-    /// docs/reference/partitions.md: "each further partition goes to the next one"
+    /// docs/guides/partitions.md: "each further partition goes to the next one"
     fn check_partition(&mut self, delivery: &Delivery, queue: QueueId, index: i32) -> Verdict {
         let (consumer, shares) = ((delivery.channel, delivery.consumer), &self.shares[&queue]);
         let other =
@@ -210,9 +210,9 @@ impl Model {
         Ok(())
     }
 
-    /// docs/reference/fair-queues.md: "waits for at most one message of each other tenant"
+    /// docs/guides/fair-queues.md: "waits for at most one message of each other tenant"
     ///
-    /// docs/reference/fair-queues.md: "If it has to be read from disk, the others continue meanwhile"
+    /// docs/guides/fair-queues.md: "If it has to be read from disk, the others continue meanwhile"
     fn check_turns(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (this, consumer) = (&self.messages[delivery.id], (delivery.channel, delivery.consumer));
         let asked = self.asked(delivery);

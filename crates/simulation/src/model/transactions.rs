@@ -47,7 +47,7 @@ impl Model {
 
     /// No acknowledged message has returned after a commit that has taken effect, and no other commit has acknowledged it.
     ///
-    /// docs/reference/clusters.md: "So each job gives exactly one result, whichever node fails."
+    /// docs/guides/clusters.md: "So each job gives exactly one result, whichever node fails."
     pub(super) fn check_committed_acks(&mut self) {
         let has_effect = |commit: &&Commit| {
             let is_seen =
@@ -79,7 +79,7 @@ impl Model {
     /// A committed message whose queue was deleted after its publish is undeliverable, unless a retry has sent it on or it
     /// has expired where the model reads it.
     ///
-    /// docs/reference/clusters.md: "queue that was deleted since their publish are"
+    /// docs/guides/clusters.md: "queue that was deleted since their publish are"
     pub(super) fn check_deleted_targets(&mut self) {
         if self.setup.is_rabbitmq || self.history.may_have_happened(Fact::Retry, true, 0) {
             return;
@@ -118,20 +118,20 @@ impl Model {
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
     ///
-    /// docs/reference/clusters.md: "A commit can settle jobs of several participants"
+    /// docs/guides/clusters.md: "A commit can settle jobs of several participants"
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, Place, bool)> + 'm {
         let is_atomic = !self.setup.limits.is_sync_relaxed;
         let acks = commit.settlements.iter().filter(move |(.., how)| is_atomic && *how == Settlement::Ack);
         acks.filter_map(|(id, place, _)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
-            // docs/reference/clusters.md: "A job that is in its queue twice gives two results"
+            // docs/guides/clusters.md: "A job that is in its queue twice gives two results"
             let may_be_there_twice = !self.has_one_copy(*id, queue) || self.may_migrate(queue, message.sent);
             let spec = &self.setup.queues[queue];
             let is_certain = (spec.kind != QueueType::Stream || spec.has_named_consumers())
                 && !may_be_there_twice
                 && self.stays_until_acknowledged(*id, queue);
             let (delivered, ..) = message.copies[place].last_timely;
-            // docs/reference/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered
+            // docs/guides/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered
             // again."
             let has_crossed = self.setup.nodes > 1
                 && commit.answered.is_some_and(|answered| delivered <= answered)

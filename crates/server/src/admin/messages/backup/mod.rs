@@ -1,4 +1,4 @@
-//! The node's part of backups, see `docs/reference/backup.md`. The command line writes and reads the file.
+//! The node's part of backups, see `docs/guides/backup.md`. The command line writes and reads the file.
 //!
 //! ```text
 //! backup:   images of all queues at one moment --> pages of saved messages --> file
