@@ -15,6 +15,10 @@ fn errors_and_log_lines_name_existing_settings() {
         if name(&file).contains("tests") || file.parent().unwrap().ends_with("tests") {
             continue;
         }
+        // This file has no messages, only lists of RabbitMQ's settings.
+        if file.ends_with("src/cli/rabbitmq/harmless.rs") {
+            continue;
+        }
         let text = read(&file);
         // Tests also contain wrong names.
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
