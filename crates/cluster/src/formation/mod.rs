@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
-use warren_broker::ids::{FIRST_NODE, NodeId};
+use warren_broker::ids::FIRST_NODE;
 use warren_config::{ClusterConfig, Config};
 use warren_node::base::clock::ReportedTime;
 use warren_node::base::cluster::placement::Placement;
@@ -86,9 +86,8 @@ pub fn answer_without_cluster(creator: &str, request: &[u8]) -> Vec<u8> {
 pub fn check_not_member(data_dir: &Path) -> Result<(), String> {
     let Some(known) = Membership::read(data_dir)? else { return Ok(()) };
     Err(format!(
-        "{} belongs to node {} ({}) of the cluster {}, but the configuration has no [cluster]",
+        "{} belongs to node '{}' of the cluster {}, but the configuration has no [cluster]",
         data_dir.display(),
-        known.node,
         known.name,
         known.cluster
     ))
@@ -149,7 +148,7 @@ pub async fn check_log(
         if response == Some(AdminResponse::Membership(MembershipStatus::Outdated)) {
             // This start does not count.
             Membership { run, ..known.clone() }.write(data_dir)?;
-            return Err(outdated_data_error(data_dir, known.node, &known.name));
+            return Err(outdated_data_error(data_dir, &known.name));
         }
     }
     Ok(())
@@ -168,9 +167,8 @@ pub(crate) async fn join_before_start(
     let data_dir = &config.node.data_dir;
     if let Some(known) = Membership::read(data_dir)? {
         return Err(format!(
-            "{} already belongs to node {} ({}) of the cluster {}",
+            "{} already belongs to node '{}' of the cluster {}",
             data_dir.display(),
-            known.node,
             known.name,
             known.cluster
         ));
@@ -188,17 +186,17 @@ fn check_membership(known: Membership, name: &str, data_dir: &Path) -> Result<Me
     let dir = data_dir.display();
     if known.has_left {
         return Err(format!(
-            "node {} ({}) was removed from the cluster {}: start it with an empty data directory instead of \
+            "node '{}' was removed from the cluster {}: start it with an empty data directory instead of \
              {dir}",
-            known.node, known.name, known.cluster
+            known.name, known.cluster
         ));
     }
     if known.has_log && !Log::exists(&data_dir.join("log")).unwrap_or(false) {
         return Err(format!(
-            "{dir} has lost the Raft log of node {} ({}), so it must not vote again. Start it with an empty \
+            "{dir} has lost the Raft log of node '{}', so it must not vote again. Start it with an empty \
              data directory while a majority of the other nodes is up: it then joins as a new node and \
              receives replicas",
-            known.node, known.name
+            known.name
         ));
     }
     if known.name != name {
@@ -227,10 +225,9 @@ fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Resul
         return Ok(());
     }
     let problem = format!(
-        "{} is a copy of the data of node {} ({}) from a time when the node was running. Messages that it \
+        "{} is a copy of the data of node '{}' from a time when the node was running. Messages that it \
          confirmed later may be missing",
         data_dir.display(),
-        known.node,
         known.name
     );
     if salvage {
@@ -269,9 +266,9 @@ fn other_addresses(known: &Membership, cluster: &ClusterConfig, own: &NodeAddres
 }
 
 /// Builds the error for a data directory that was restored from an old copy.
-pub(crate) fn outdated_data_error(data_dir: &Path, node: NodeId, name: &str) -> String {
+pub(crate) fn outdated_data_error(data_dir: &Path, name: &str) -> String {
     format!(
-        "{} is an outdated copy of the data of node {node} ({name}), which would break its Raft votes. \
+        "{} is an outdated copy of the data of node '{name}', which would break its Raft votes. \
          Start it with an empty data directory while a majority of the other nodes is up",
         data_dir.display()
     )
@@ -302,7 +299,7 @@ async fn check_still_member(
             }
             MembershipStatus::Member => break,
             MembershipStatus::Outdated => {
-                return Err(outdated_data_error(data_dir, known.node, &known.name));
+                return Err(outdated_data_error(data_dir, &known.name));
             }
         }
     }

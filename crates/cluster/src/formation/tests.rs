@@ -266,7 +266,7 @@ async fn a_node_that_lost_its_log_does_not_return_under_its_id() {
     Membership { has_log: true, ..member }.write(dir.path()).unwrap();
     for lost in [true, false] {
         let problem = form_in(dir.path(), &[], &ScriptedSeeds::default()).await.unwrap_err();
-        assert!(problem.contains("has lost the Raft log of node 1 (node1)"), "{problem}");
+        assert!(problem.contains("has lost the Raft log of node 'node1'"), "{problem}");
         if lost {
             // An empty log directory does not count.
             std::fs::create_dir(dir.path().join("log")).unwrap();
@@ -326,7 +326,7 @@ async fn a_node_with_an_outdated_data_directory_does_not_start() {
     form_in(dir.path(), &seeds, &ScriptedSeeds::of([joined()])).await.unwrap();
     let script = ScriptedSeeds::of([AdminResponse::Membership(MembershipStatus::Outdated)]);
     let problem = form_in(dir.path(), &seeds, &script).await.unwrap_err();
-    assert!(problem.contains("is an outdated copy of the data of node 4 (node1)"), "{problem}");
+    assert!(problem.contains("is an outdated copy of the data of node 'node1'"), "{problem}");
     // Nothing is saved: the operator may still restore the newer data.
     form_in(dir.path(), &seeds, &ScriptedSeeds::default()).await.unwrap();
 }
@@ -364,7 +364,7 @@ async fn a_copy_of_a_used_data_directory_is_rejected() {
         return; // The file system does not record when files are created.
     }
     let problem = form_in(copy, &[], &ScriptedSeeds::default()).await.unwrap_err();
-    assert!(problem.contains("is a copy of the data of node 1 (node1)"), "{problem}");
+    assert!(problem.contains("is a copy of the data of node 'node1'"), "{problem}");
     form("node1", &config(&[]).cluster.unwrap(), copy, &addresses(), &ScriptedSeeds::default(), true)
         .await
         .unwrap();

@@ -26,8 +26,5 @@ pub async fn join_cluster(mut config: Config, seed: Option<String>) -> Result<St
     let options = LinkOptions::new(security);
     let seeds = SeedClient::new(&options, &config.node.name);
     let joined = join_before_start(&config, &cluster, &addresses, &seeds).await?;
-    Ok(format!(
-        "{} joined the cluster {2} as node {1}; start it with the same configuration",
-        joined.name, joined.node, joined.cluster
-    ))
+    Ok(format!("{} joined the cluster {}; start it with the same configuration", joined.name, joined.cluster))
 }

@@ -6,9 +6,9 @@ use warren_broker::ids::{METADATA_GROUP, NodeId};
 use warren_node::base::cluster::members::MemberNode;
 use warren_node::base::node_requests::Rejection;
 
-use super::Environment;
 use super::admin_requests::{AdminRequest, AdminResponse, NodeIdentity};
 use super::cluster_status::NodeReport;
+use super::{Environment, describe_node};
 use crate::formation::membership::{KnownMember, Membership};
 use crate::inputs::GroupStatus;
 
@@ -80,6 +80,11 @@ impl<E: Environment> LocalNode<E> {
             }
             _ => None,
         }
+    }
+
+    /// Describes a node in messages to operators. Only the ID of a former member is known.
+    pub(super) fn describe(&self, node: NodeId) -> String {
+        self.environment.members().get(&node).map_or_else(|| format!("node {node}"), describe_node)
     }
 
     /// Returns a node by name or ID.

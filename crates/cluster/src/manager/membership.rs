@@ -60,11 +60,12 @@ impl<E: Environment> MemberChanges<E> {
             if known.peer_address == joining_node.peer_address {
                 // Probably the same node after a restart, before the end of its old process was noticed.
                 return Err(Rejection::temporary(format!(
-                    "node {node} with this name and address still appears to be up"
+                    "node '{}' still appears to be up at this address",
+                    known.name
                 )));
             }
             return Err(Rejection::permanent(format!(
-                "the name {:?} is in use by node {node} at {}; choose another cluster.name",
+                "the name {:?} is in use by the node at {}; choose another cluster.name",
                 joining_node.name, known.peer_address
             )));
         }
@@ -75,7 +76,7 @@ impl<E: Environment> MemberChanges<E> {
                     "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
                      directory is not mounted, mount it and start the node again. If its data is lost for \
                      good, delete these queues with: {}",
-                    describe_node(*node, known),
+                    describe_node(known),
                     AdvisedCommand::ForgetNode { node: &known.name }.line().unwrap_or_default()
                 )));
             }
@@ -84,12 +85,12 @@ impl<E: Environment> MemberChanges<E> {
         let same_address = members.iter().find(|(node, known)| {
             known.peer_address == joining_node.peer_address && Some(**node) != replaced
         });
-        if let Some((node, known)) = same_address {
+        if let Some((_, known)) = same_address {
             return Err(Rejection::permanent(format!(
                 "the address {} is in use by {}; change cluster.bind or cluster.advertise, or forget that \
                  node",
                 joining_node.peer_address,
-                describe_node(*node, known)
+                describe_node(known)
             )));
         }
         if self.local.environment.next_node() >= NODES_MAX {
@@ -153,7 +154,7 @@ impl<E: Environment> MemberChanges<E> {
         force: bool,
     ) -> Result<AdminResponse, Rejection> {
         let (node, known) = self.local.find_node(name_or_id)?;
-        let name = describe_node(node, &known);
+        let name = describe_node(&known);
         let members = self.local.environment.members();
         if members.iter().all(|(other, known)| *other == node || known.is_leaving) {
             return Err(Rejection::permanent(format!(
@@ -195,7 +196,7 @@ impl<E: Environment> MemberChanges<E> {
         status: impl Future<Output = ClusterStatus>,
     ) -> Result<AdminResponse, Rejection> {
         let (node, known) = self.local.find_node(name_or_id)?;
-        let name = describe_node(node, &known);
+        let name = describe_node(&known);
         if self.local.is_up(node) {
             return Err(Rejection::permanent(format!(
                 "{name} is up; to remove it, use: {}",
@@ -232,7 +233,7 @@ impl<E: Environment> MemberChanges<E> {
     ) -> Result<AdminResponse, Rejection> {
         let members = self.local.environment.members();
         if members.get(&node).is_none_or(|known| known.name != name) {
-            return Err(Rejection::permanent(format!("node {node} ({name}) is not a member of the cluster")));
+            return Err(Rejection::permanent(format!("node '{name}' is not a member of the cluster")));
         }
         self.propose(MetadataCommand::SetAddresses { node, peer_address, client_address }).await?;
         Ok(AdminResponse::Done(String::new()))
@@ -285,7 +286,7 @@ fn check_majorities_without(
                  Start the nodes that are down with their data, and try again. If they are lost for good, \
                  give up the queues of this group with `warren cluster forget --force`, or stop all nodes but \
                  one and use: warren cluster continue-alone",
-                describe_node(node, known),
+                describe_node(known),
                 group.group
             )));
         }

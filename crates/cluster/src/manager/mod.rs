@@ -42,7 +42,6 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use warren_broker::ids::NodeId;
 use warren_node::base::cluster::members::MemberNode;
 use warren_node::base::cluster::placement::Placement;
 use warren_platform::sync::lock;
@@ -110,6 +109,6 @@ impl<E: Environment> Manager<E> {
 }
 
 /// Describes a node in messages to operators.
-fn describe_node(node: NodeId, known: &MemberNode) -> String {
-    format!("node {node} ({})", known.name)
+fn describe_node(known: &MemberNode) -> String {
+    format!("node '{}'", known.name)
 }

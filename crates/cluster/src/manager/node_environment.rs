@@ -322,17 +322,17 @@ impl Environment for NodeEnvironment {
     }
 
     async fn removed_from_cluster(&self, own: &Membership) {
-        let (node, data_dir) = (own.node, self.shared.config.node.data_dir.display());
+        let data_dir = self.shared.config.node.data_dir.display();
         let _ = self.update_membership_file(|membership| membership.has_left = true).await;
         (self.fail)(&format!(
-            "node {node} ({}) was removed from its cluster, and its replicas were recreated on other nodes. \
+            "node '{}' was removed from its cluster, and its replicas were recreated on other nodes. \
              To add it again, start it with an empty data directory instead of {data_dir}",
             own.name
         ));
     }
 
     async fn found_outdated_data(&self, own: &Membership) {
-        (self.fail)(&outdated_data_error(&self.shared.config.node.data_dir, own.node, &own.name));
+        (self.fail)(&outdated_data_error(&self.shared.config.node.data_dir, &own.name));
     }
 }
 

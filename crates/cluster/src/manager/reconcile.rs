@@ -217,9 +217,10 @@ impl<E: Environment> Manager<E> {
             AdminRequest::HandOverLeadership { group, to } => {
                 if !self.local.may_hand_over_to(self.report_of(to).await.as_ref()) {
                     return AdminResponse::retry_later(format!(
-                        "{} keeps group {group}, because node {to} is not connected to all running nodes and would \
+                        "{} keeps group {group}, because {} is not connected to all running nodes and would \
                          cut off their clients; try again, and check the network between the nodes if this lasts",
-                        self.local.own.name
+                        self.local.own.name,
+                        self.local.describe(to)
                     ));
                 }
                 self.local.environment.transfer(group, to);

@@ -117,7 +117,10 @@ impl<E: Environment> Manager<E> {
 
     pub(super) async fn forward(&self, to: NodeId, request: &AdminRequest) -> AdminResponse {
         self.local.environment.ask(to, request).await.unwrap_or_else(|problem| {
-            AdminResponse::retry_later(format!("node {to} is responsible but does not respond: {problem}"))
+            AdminResponse::retry_later(format!(
+                "{} is responsible but does not respond: {problem}",
+                self.local.describe(to)
+            ))
         })
     }
 
@@ -139,7 +142,7 @@ impl<E: Environment> Manager<E> {
                 "group {group} has no leader: a majority of its members must be up"
             ));
         }
-        let name = describe_node(to, &known);
+        let name = describe_node(&known);
         if status.leader == to {
             return AdminResponse::Done(format!("{name} already leads group {group}"));
         }

@@ -19,7 +19,7 @@ impl<E: Environment> LocalNode<E> {
         for (node, known) in &others {
             let is_up =
                 self.environment.is_linked(*node) || self.member_at(&known.peer_address).await.is_some();
-            up.extend(is_up.then(|| describe_node(*node, known)));
+            up.extend(is_up.then(|| describe_node(known)));
         }
         if own.is_none() || 2 * (up.len() + 1) > others.len() + 1 {
             return AdminResponse::reject(
@@ -56,15 +56,18 @@ impl<E: Environment> LocalNode<E> {
         let queues = self.environment.replicated_queues();
         let emptied = queues.iter().filter(|queue| empty_groups.contains(&queue.group)).count();
         let mut deleted = 0;
-        for node in others.keys() {
+        for (node, known) in &others {
             deleted += self.environment.unreplicated_queues(*node);
             if let Err(problem) =
                 self.environment.propose(MetadataCommand::RemoveMember { node: *node }).await
             {
-                return AdminResponse::retry_later(format!("node {node} is not removed yet: {problem}"));
+                return AdminResponse::retry_later(format!(
+                    "node '{}' is not removed yet: {problem}",
+                    known.name
+                ));
             }
         }
-        let names: Vec<_> = others.iter().map(|(node, known)| describe_node(*node, known)).collect();
+        let names: Vec<_> = others.values().map(describe_node).collect();
         let names = names.join(", ");
         tracing::warn!(removed = names, emptied, deleted, "continuing alone with the data of this node");
         AdminResponse::Done(format!(

@@ -60,12 +60,11 @@ fn check_peer(context: &LinkContext, hello: &Hello) -> Result<(), HandshakeError
         Purpose::Callback => from.node > own.node,
     };
     if let Some(peer) = context.node(from.node).filter(|_| is_expected) {
-        return peer.outdated_reason(from.run).map_or(Ok(()), |reason| Err(HandshakeError(reason)));
+        return peer
+            .outdated_reason(&from.name, from.run)
+            .map_or(Ok(()), |reason| Err(HandshakeError(reason)));
     }
-    Err(HandshakeError(format!(
-        "node {} ({}) does not know node {} ({}) {NOT_A_MEMBER}",
-        own.node, own.name, from.node, from.name
-    )))
+    Err(HandshakeError(format!("node '{}' does not know node '{}' {NOT_A_MEMBER}", own.name, from.name)))
 }
 
 async fn serve(context: &LinkContext, stream: Stream, hello: &Hello, address: SocketAddr) {

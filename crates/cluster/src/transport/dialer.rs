@@ -70,7 +70,7 @@ async fn connect_once(context: &Arc<LinkContext>, peer: &Peer) -> Result<(), Lin
     }
     let hello = new_hello(own, Purpose::Link, peer.node, attempt)?;
     let (stream, other) = dial(&context.options, &address, &hello).await?;
-    if let Some(reason) = peer.outdated_reason(other.run) {
+    if let Some(reason) = peer.outdated_reason(&other.name, other.run) {
         return Err(LinkError::Other(reason));
     }
     let connection = Connection::new();

@@ -161,8 +161,8 @@ pub(crate) fn check_hello(hello: &Hello, own: &PeerIdentity) -> Result<(), Hands
     check_cluster(&hello.from, own, hello.purpose)?;
     if hello.to != 0 && hello.to != own.node {
         return Err(HandshakeError(format!(
-            "this is node {} ({}), expected node {}",
-            own.node, own.name, hello.to
+            "this is node '{}', not the member that was expected at this address",
+            own.name
         )));
     }
     Ok(())
@@ -175,8 +175,10 @@ pub(crate) fn check_hello(hello: &Hello, own: &PeerIdentity) -> Result<(), Hands
 pub(crate) fn check_challenge(challenge: &Challenge, hello: &Hello) -> Result<(), HandshakeError> {
     check_cluster(&hello.from, &challenge.from, hello.purpose)?;
     if hello.to != 0 && hello.to != challenge.from.node {
-        let (node, name) = (challenge.from.node, &challenge.from.name);
-        return Err(HandshakeError(format!("expected node {}, found node {node} ({name})", hello.to)));
+        let name = &challenge.from.name;
+        return Err(HandshakeError(format!(
+            "found node '{name}', not the member that was expected at this address"
+        )));
     }
     Ok(())
 }

@@ -69,13 +69,12 @@ impl Peer {
 
     /// Returns why a connection from this run must be rejected: a node with outdated data has lost votes and
     /// acknowledged entries.
-    pub(super) fn outdated_reason(&self, run: u64) -> Option<String> {
+    pub(super) fn outdated_reason(&self, name: &str, run: u64) -> Option<String> {
         let known = self.known_run.load(Ordering::Acquire);
         (run < known).then(|| {
             format!(
-                "node {} is in run {run} but was already in run {known}: its data directory is outdated. \
-                 Start it with an empty one while a majority of the other nodes is up",
-                self.node
+                "node '{name}' is in run {run} but was already in run {known}: its data directory is outdated. \
+                 Start it with an empty one while a majority of the other nodes is up"
             )
         })
     }

@@ -128,10 +128,10 @@ async fn one_node_continues_alone_if_all_others_are_lost() {
     assert!(problem.starts_with("a majority of the nodes is up"), "{problem}");
     cluster.state().down.insert(3);
     let problem = continue_alone().await.unwrap_err();
-    assert!(problem.contains("others are up, too: node 2 (node2)"), "{problem}");
+    assert!(problem.contains("others are up, too: node 'node2'"), "{problem}");
     cluster.state().down.insert(2);
     let text = continue_alone().await.unwrap();
-    assert!(text.starts_with("node1 continues alone") && text.contains("node 5 (node5)"), "{text}");
+    assert!(text.starts_with("node1 continues alone") && text.contains("node 'node5'"), "{text}");
     assert_eq!(cluster.state().members.keys().copied().collect::<Vec<_>>(), [1]);
     cluster.settle().await;
     assert_eq!((cluster.led_groups(1), cluster.replicas(1)), (9, 9));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
-use warren_broker::ids::{GroupId, NODES_MAX};
+use warren_broker::ids::{GroupId, NODES_MAX, NodeId};
 use warren_replication::MembersChange;
 
 use super::requests::RequestSource;
@@ -235,7 +235,7 @@ async fn names_and_addresses_in_use_are_rejected() {
     let answer = rejection("node2", "node9:25682").await;
     assert_eq!(
         answer.reason,
-        "the name \"node2\" is in use by node 2 at node2:25682; choose another cluster.name"
+        "the name \"node2\" is in use by the node at node2:25682; choose another cluster.name"
     );
     assert!(!answer.is_temporary);
     // The same node with an empty disk, before the end of its old process was noticed.
@@ -251,7 +251,7 @@ async fn names_and_addresses_in_use_are_rejected() {
     let answer = cluster.ask(1, AdminRequest::Join(joining_node)).await;
     let AdminResponse::Rejected(rejection) = answer else { panic!("{answer:?}") };
     assert!(
-        rejection.reason.starts_with("the address node2:25682 is in use by node 2 (node2)"),
+        rejection.reason.starts_with("the address node2:25682 is in use by node 'node2'"),
         "{}",
         rejection.reason
     );
@@ -320,7 +320,7 @@ async fn a_node_leaves_after_its_replicas_have_moved() {
     let cluster = TestCluster::with_nodes(3).await;
     let text =
         cluster.command(2, AdminRequest::Leave { node: "node1".to_owned(), force: false }).await.unwrap();
-    assert_eq!(text, "node 1 (node1) will leave the cluster when its data has been moved to other nodes");
+    assert_eq!(text, "node 'node1' will leave the cluster when its data has been moved to other nodes");
     cluster.settle().await;
     assert_eq!((cluster.replicas(1), cluster.led_groups(1)), (0, 0));
     assert_eq!(cluster.state().members.keys().copied().collect::<Vec<_>>(), [2, 3]);
@@ -346,13 +346,13 @@ async fn leaving_is_rejected_if_queues_would_be_lost() {
     let leave = |node: &str, force| AdminRequest::Leave { node: node.to_owned(), force };
     cluster.state().unreplicated_queues = 3;
     let problem = cluster.command(1, leave("2", false)).await.unwrap_err();
-    assert!(problem.starts_with("node 2 (node2) has 3 queues without replicas on other nodes"), "{problem}");
+    assert!(problem.starts_with("node 'node2' has 3 queues without replicas on other nodes"), "{problem}");
     let problem = cluster.command(1, leave("node9", false)).await.unwrap_err();
     assert_eq!(problem, "no node has the name or ID \"node9\"; members are node1, node2");
     cluster.command(1, leave("2", true)).await.unwrap();
     cluster.settle().await;
     let problem = cluster.command(1, leave("1", true)).await.unwrap_err();
-    assert!(problem.starts_with("node 1 (node1) is the last node of the cluster"), "{problem}");
+    assert!(problem.starts_with("node 'node1' is the last node of the cluster"), "{problem}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -360,7 +360,7 @@ async fn only_nodes_that_are_down_can_be_forgotten() {
     let cluster = TestCluster::with_nodes(4).await;
     let forget = AdminRequest::Forget { node: "node4".to_owned(), force: false };
     let problem = cluster.command(1, forget.clone()).await.unwrap_err();
-    assert_eq!(problem, "node 4 (node4) is up; to remove it, use: warren cluster leave -- node4");
+    assert_eq!(problem, "node 'node4' is up; to remove it, use: warren cluster leave -- node4");
     cluster.stop(4);
     cluster.command(1, forget).await.unwrap();
     cluster.settle().await;
@@ -408,11 +408,11 @@ async fn leadership_is_transferred_to_the_requested_member() {
     let leader = cluster.state().groups[5].0;
     let other = leader % 3 + 1;
     let text = cluster.command(1, transfer(&format!("node{other}"))).await.unwrap();
-    assert_eq!(text, format!("leadership of group 5 is being transferred to node {other} (node{other})"));
+    assert_eq!(text, format!("leadership of group 5 is being transferred to node 'node{other}'"));
     assert_eq!(cluster.state().groups[5].0, other);
     cluster.state().down.insert(leader);
     let problem = cluster.command(other, transfer(&leader.to_string())).await.unwrap_err();
-    assert_eq!(problem, format!("node {leader} (node{leader}) is not in sync with group 5"));
+    assert_eq!(problem, format!("node 'node{leader}' is not in sync with group 5"));
     let problem = cluster
         .command(other, AdminRequest::TransferLeadership { group: 99, node: "1".to_owned() })
         .await

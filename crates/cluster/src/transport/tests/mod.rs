@@ -398,7 +398,10 @@ async fn rejected_nodes_receive_the_reason() {
          \"test\""
     );
     let text = dial_error(valid(), |hello| hello.to = 3, valid()).await;
-    assert_eq!(text, "rejected by the other node: this is node 2 (n2), expected node 3");
+    assert_eq!(
+        text,
+        "rejected by the other node: this is node 'n2', not the member that was expected at this address"
+    );
     for unknown in [0, 3] {
         let text = dial_error(valid(), |hello| hello.from.node = unknown, valid()).await;
         assert!(text.contains("does not know node"), "{text}");

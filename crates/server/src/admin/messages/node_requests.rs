@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use warren_broker::ids::NodeId;
 use warren_broker::queue::{Operation, OperationResult};
 use warren_node::base::node_requests::{AskError, Request};
 use warren_node::base::retry_deadline::OUTDATED;
@@ -169,10 +168,10 @@ pub(super) fn no_job(id: &str) -> ControlError {
 }
 
 /// Describes a failed request to `node` for an operator.
-pub(super) fn ask_failure(node: NodeId, error: AskError) -> ControlError {
+pub(super) fn ask_failure(node: &str, error: AskError) -> ControlError {
     match error {
         AskError::NoResponse(problem) => {
-            ControlError::Unavailable(format!("node {node} is responsible but does not respond: {problem}"))
+            ControlError::Unavailable(format!("node '{node}' is responsible but does not respond: {problem}"))
         }
         AskError::Rejected(rejection) => rejection.into(),
         AskError::Stopping => ControlError::Stopping,

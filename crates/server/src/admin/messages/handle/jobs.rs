@@ -138,7 +138,10 @@ impl Messages {
         node: NodeId,
         request: R,
     ) -> Result<R::Response, ControlError> {
-        self.admin.ask(node, request).await.map_err(|error| ask_failure(node, error))
+        self.admin
+            .ask(node, request)
+            .await
+            .map_err(|error| ask_failure(&self.admin.shared.node_name(node), error))
     }
 
     fn nodes(&self) -> Vec<NodeId> {
