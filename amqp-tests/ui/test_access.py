@@ -74,7 +74,7 @@ def test_every_page_fits_is_accessible_and_logs_no_errors(screen, pages, width, 
         for tab in screen.all("[role=tab]")[1:]:
             tab.click()
             check([*segments, tab.text])
-    screen.click("Search everything")
+    screen.click("Search (Ctrl K)")
     check("search")
     screen.forget()
     assert screen.run("return document.documentElement.scrollWidth") <= width, "login"

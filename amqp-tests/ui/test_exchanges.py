@@ -12,7 +12,7 @@ def test_the_binding_diagram_links_to_queues_and_exchanges(screen, channel, queu
     channel.queue_bind(queue, between, "")
     channel.exchange_bind(between, source, "order.#")
     screen.open("exchanges", "/", source)
-    labels = [node.get_attribute("aria-label") for node in screen.all(".graph a")]
+    labels = screen.texts(".graph a > title")
     assert labels == [f"exchange {source}", f"exchange {between}", f"queue {queue}"]
     assert "order.#" in screen.one(".graph").text
     assert len(screen.all(".graph path.edge")) == 2

@@ -64,3 +64,20 @@ def test_the_map_shows_rates(screen, queue, traffic):
     traffic(queue)
     screen.open("map", query=f"?vhost=%2F&name={queue}")
     screen.until(lambda: any(text.endswith("/s in · 0/s out") for text in screen.texts(".node.here .rates")), "the rates")
+
+
+def test_the_map_shows_shovels_and_federation(screen, api, vhost):
+    here, remote = f"amqp:///{vhost}", "amqp://127.0.0.1:1"
+    for name in ("orders", "archive"):
+        api("PUT", "queues", vhost, name, body={"durable": True})
+    api("PUT", "exchanges", vhost, "prices", body={"type": "topic"})
+    for name, (uri, queue) in {"keep": (here, "archive"), "export": (remote, "orders")}.items():
+        value = {"src-uri": here, "src-queue": "orders", "dest-uri": uri, "dest-queue": queue}
+        api("PUT", "parameters", "shovel", vhost, name, body={"value": value})
+    api("PUT", "parameters", "federation-upstream", vhost, "paris", body={"value": {"uri": remote, "exchange": "prix"}})
+    api("PUT", "policies", vhost, "federate", body={"pattern": "^prices$", "definition": {"federation-upstream": "paris"}})
+    screen.open("map", query=f"?vhost={vhost}")
+    expected = ["Federation: prix to prices", "Shovel: orders to archive", "Shovel: orders to orders"]
+    screen.until(lambda: sorted(screen.texts(".route title")) == expected, "all paths")
+    assert sorted(screen.texts(".remote title")) == [f"exchange prix: {remote}", f"queue orders: {remote}"]
+    assert screen.all(".missing") == []

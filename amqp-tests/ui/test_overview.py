@@ -109,3 +109,11 @@ def test_no_external_resources_are_loaded(screen):
         screen.open(*page)
     elsewhere = screen.run("return performance.getEntriesByType('resource').map((one) => one.name).filter((name) => !name.startsWith(location.origin))")
     assert elsewhere == []
+
+
+def test_related_pages_are_tabs_of_one_entry_of_the_menu(screen):
+    assert len(screen.all("nav.side a")) <= 12
+    screen.open("connections")
+    screen.shown("//nav[@aria-label='Related pages']/a[.='Channels']", "the tab").click()
+    screen.one("main[data-page='channels']")
+    assert screen.texts("nav.side a[aria-current] span:not(.count), nav.tabs a[aria-current]") == ["Connections", "Channels"]

@@ -75,3 +75,45 @@ def test_an_incomplete_search_says_so_and_a_refresh_does_not_repeat_it(screen):
     assert screen.run("return window.searches") == 1
     screen.click("Find")
     screen.until(lambda: screen.run("return window.searches") == 2, "another search")
+
+
+def test_a_traced_message_has_a_timeline(screen, api, vhost):
+    api("PUT", "queues", vhost, "mail.eu", body={"durable": True})
+    screen.open("find", query=f"?vhost={vhost}")
+    screen.wait_for("Tracing is off")
+    screen.click("Trace a queue")
+    screen.fill("Queue", "mail.eu")
+    screen.click("Start tracing")
+    screen.wait_for(r"The policy trace-mail.eu traces ^mail\.eu$")
+    for message_id in ("m-1", "m-10"):
+        message = {"routing_key": "mail.eu", "payload": "x", "payload_encoding": "string", "properties": {"message_id": message_id}}
+        api("POST", "exchanges", vhost, "amq.default", "publish", body=message)
+    api("POST", "queues", vhost, "mail.eu", "get", body={"count": 2, "ackmode": "ack_requeue_false", "encoding": "auto"})
+    screen.until(lambda: len(api("GET", "queues", vhost, "warren.trace", "messages")["messages"]) == 6, "all events")
+    screen.fill("ID of the message", "m-1")
+    screen.click("Find")
+    screen.one(".timeline")
+    assert screen.texts(".timeline li > :first-child") == [
+        "Published to the default exchange with the routing key mail.eu",
+        "Stored in mail.eu",
+        "Delivered from mail.eu",
+    ]
+    screen.click("Stop tracing with trace-mail.eu")
+    screen.click("Stop tracing", "//dialog")
+    screen.until(lambda: api("GET", "policies", vhost) == [], "the policy to go")
+
+
+def test_tracing_keeps_the_other_keys_of_the_policy_of_a_queue(screen, api, vhost):
+    api("PUT", "queues", vhost, "mail", body={"durable": True})
+    api("PUT", "policies", vhost, "short", body={"pattern": "^mail", "priority": 3, "definition": {"max-length": 5}})
+    [before] = api("GET", "policies", vhost)
+    screen.open("find", query=f"?vhost={vhost}")
+    screen.click("Trace a queue")
+    screen.fill("Queue", "mail")
+    screen.click("Start tracing")
+    screen.closed()
+    assert api("GET", "policies", vhost) == [before | {"definition": {"max-length": 5, "trace": True}}]
+    screen.click("Stop tracing with short")
+    screen.click("Stop tracing", "//dialog")
+    screen.closed()
+    assert api("GET", "policies", vhost) == [before]

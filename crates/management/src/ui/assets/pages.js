@@ -1,6 +1,10 @@
 // All pages with their addresses, menu entries and required tags.
 
-/** Each module exports `open(page)`, which returns `{ title, load(signal), view() }`. */
+/**
+ * A page is either in the part `menu` of the menu, where `label` replaces its title, or `under` such a page. There, a page
+ * with a title is a tab, and one without shows a single object. Each module exports `open(page)`, which returns
+ * `{ title, load(signal), view() }`.
+ */
 export const PAGES = [
     { at: [], name: 'overview', title: 'Overview', menu: 'Broker', load: () => import('./pages/overview.js') },
     { at: ['queues'], name: 'queues', title: 'Queues', menu: 'Broker', load: () => import('./pages/queues.js') },
@@ -15,28 +19,40 @@ export const PAGES = [
         load: () => import('./pages/connections.js'),
     },
     { at: ['connections', ':name'], under: 'connections', load: () => import('./pages/connection.js') },
-    { at: ['channels'], name: 'channels', title: 'Channels', menu: 'Broker', load: () => import('./pages/channels.js') },
-    { at: ['channels', ':name'], under: 'channels', load: () => import('./pages/channel.js') },
-    { at: ['consumers'], name: 'consumers', title: 'Consumers', menu: 'Broker', load: () => import('./pages/consumers.js') },
-    { at: ['failures'], name: 'failures', title: 'Client failures', menu: 'Broker', load: () => import('./pages/failures.js') },
-    { at: ['delayed'], name: 'delayed', title: 'Delayed', menu: 'Broker', load: () => import('./pages/delayed.js') },
+    { at: ['channels'], name: 'channels', title: 'Channels', under: 'connections', load: () => import('./pages/channels.js') },
+    { at: ['channels', ':name'], under: 'connections', load: () => import('./pages/channel.js') },
+    {
+        at: ['consumers'],
+        name: 'consumers',
+        title: 'Consumers',
+        under: 'connections',
+        load: () => import('./pages/consumers.js'),
+    },
+    {
+        at: ['failures'],
+        name: 'failures',
+        title: 'Client failures',
+        under: 'connections',
+        load: () => import('./pages/failures.js'),
+    },
+    { at: ['delayed'], name: 'delayed', title: 'Delayed', under: 'queues', load: () => import('./pages/delayed.js') },
     {
         at: ['transactions'],
         name: 'transactions',
         title: 'Transactions',
-        menu: 'Broker',
+        under: 'queues',
         load: () => import('./pages/transactions.js'),
     },
     {
         at: ['undeliverable'],
         name: 'undeliverable',
         title: 'Undeliverable',
-        menu: 'Broker',
+        under: 'queues',
         load: () => import('./pages/undeliverable.js'),
     },
     { at: ['map'], name: 'map', title: 'Map', menu: 'Broker', load: () => import('./pages/map.js') },
     { at: ['find'], name: 'find', title: 'Find a message', menu: 'Broker', load: () => import('./pages/find.js') },
-    { at: ['jobs'], name: 'jobs', title: 'Jobs', menu: 'Broker', load: () => import('./pages/jobs.js') },
+    { at: ['jobs'], name: 'jobs', title: 'Jobs', under: 'queues', load: () => import('./pages/jobs.js') },
     {
         at: ['cluster'],
         name: 'cluster',
@@ -47,12 +63,19 @@ export const PAGES = [
     },
     { at: ['cluster', ':name'], under: 'cluster', needs: 'monitoring', load: () => import('./pages/node.js') },
     { at: ['policies'], name: 'policies', title: 'Policies', menu: 'Administration', load: () => import('./pages/policies.js') },
-    { at: ['shovels'], name: 'shovels', title: 'Shovels', menu: 'Administration', load: () => import('./pages/shovels.js') },
+    {
+        at: ['shovels'],
+        name: 'shovels',
+        title: 'Shovels',
+        label: 'Shovels, federation',
+        menu: 'Administration',
+        load: () => import('./pages/shovels.js'),
+    },
     {
         at: ['federation'],
         name: 'federation',
         title: 'Federation',
-        menu: 'Administration',
+        under: 'shovels',
         load: () => import('./pages/federation.js'),
     },
     { at: ['vhosts'], name: 'vhosts', title: 'Virtual hosts', menu: 'Administration', load: () => import('./pages/vhosts.js') },
@@ -70,7 +93,7 @@ export const PAGES = [
         at: ['definitions'],
         name: 'definitions',
         title: 'Definitions',
-        menu: 'Administration',
+        under: 'admin',
         needs: 'administrator',
         load: () => import('./pages/definitions.js'),
     },
@@ -78,7 +101,7 @@ export const PAGES = [
         at: ['logs'],
         name: 'logs',
         title: 'Logs',
-        menu: 'Administration',
+        under: 'admin',
         needs: 'administrator',
         load: () => import('./pages/logs.js'),
     },

@@ -156,8 +156,8 @@ function menuItem(page, isCurrent) {
         h(
             'a',
             { href: link(page.at), 'aria-current': isCurrent && 'page' },
-            icon(page.icon ?? page.name),
-            h('span', {}, page.title),
+            icon(page.name),
+            h('span', {}, page.label ?? page.title),
             total > 0 && h('span', { class: 'count' }, count(total)),
         ),
     );
@@ -173,8 +173,19 @@ function content(open) {
             'aria-busy': String(Boolean(open.view) && !open.isLoaded),
         },
         problemNotice(),
+        relatedPages(open.found?.page),
         body(open),
     );
+}
+
+/** Returns the tabs for the pages that share an entry of the menu. */
+function relatedPages(current) {
+    if (!current?.title) return null;
+    const main = current.under ?? current.name;
+    const others = PAGES.filter((page) => page.under === main && page.title);
+    const pages = [PAGES.find((page) => page.name === main), ...others].filter((page) => may(page.needs));
+    const tab = (page) => h('a', { href: link(page.at), 'aria-current': page === current && 'page', key: page.name }, page.title);
+    return pages.length > 1 && h('nav', { class: 'tabs', 'aria-label': 'Related pages', key: 'related' }, pages.map(tab));
 }
 
 function problemNotice() {

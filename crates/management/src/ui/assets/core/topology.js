@@ -1,14 +1,34 @@
 // The paths of messages in a virtual host as a directed graph, and its arrangement in columns.
 
-/** Returns nodes `{ id, kind, name, object, edges }` with edges `{ from, to, kind, keys }`. A missing target has no `object`. */
-export function topology({ exchanges, queues, bindings, policies }, labelOf) {
+/** Returns whether the URI of a shovel or an upstream names `vhost` on this broker. Such a URI has no host. */
+function isHere(uri, vhost) {
+    const [isLocal, name] = /^amqp:\/\/(?:[^/]*@)?(?:\/([^?]*))?(?:\?.*)?$/.exec(uri) ?? [];
+    return Boolean(isLocal) && decodeURIComponent(name ?? '/') === vhost;
+}
+
+/**
+ * Returns nodes `{ id, kind, name, object, uri, edges }` with edges `{ from, to, kind, keys }`. A missing target has no `object`,
+ * and neither has a node in another virtual host or broker, which has a `uri` instead.
+ */
+export function topology({ vhost, exchanges, queues, bindings, policies, shovels, links }, labelOf) {
     const nodes = new Map();
     const edges = new Map();
 
-    function node(kind, name, object) {
-        const id = `${kind} ${name}`;
-        if (!nodes.has(id)) nodes.set(id, { id, kind, name, object, edges: [] });
+    function node(kind, name, object, uri) {
+        const id = JSON.stringify([kind, name, uri]);
+        if (!nodes.has(id)) nodes.set(id, { id, kind, name, object, uri, edges: [] });
         return nodes.get(id);
+    }
+
+    const nodeAt = (uri, kind, name) => node(kind, name, undefined, isHere(uri, vhost) ? undefined : uri);
+
+    function endOf(shovel, end) {
+        const [uri, queue, exchange] = ['uri', 'queue', 'exchange'].map((name) => shovel[`${end}_${name}`]);
+        if (queue !== undefined) return nodeAt(uri, 'queue', queue);
+        // Without a destination, each message goes to the exchange to which it was first published.
+        return exchange === undefined
+            ? node('exchange', '(original exchange)', undefined, uri)
+            : nodeAt(uri, 'exchange', exchange);
     }
 
     function connect(from, to, kind, key = '') {
@@ -45,6 +65,9 @@ export function topology({ exchanges, queues, bindings, policies }, labelOf) {
         if (target === '' && key) connect(node('queue', queue.name), node('queue', key), 'dead-letter');
         else if (target !== undefined) connect(node('queue', queue.name), node('exchange', target), 'dead-letter', key);
     }
+    for (const shovel of shovels) connect(endOf(shovel, 'src'), endOf(shovel, 'dest'), 'shovel', shovel.name);
+    for (const { type, uri, upstream, ...link } of links)
+        connect(nodeAt(uri, type, link[`upstream_${type}`]), node(type, link[type]), 'federation', upstream);
     const isBuiltIn = ({ kind, name }) => kind === 'exchange' && (name === '' || name.startsWith('amq.'));
     return [...nodes.values()].filter((one) => one.edges.length > 0 || !isBuiltIn(one));
 }

@@ -1,4 +1,4 @@
-// Finds messages by their ID in all queues and delayed exchanges of a virtual host.
+// Finds messages by their ID in all queues and delayed exchanges of a virtual host, and shows their traced events.
 
 import { h } from '../core/view.js';
 import { post } from '../core/api.js';
@@ -7,6 +7,7 @@ import { loadVhosts } from '../core/shared.js';
 import { count, plural } from '../core/format.js';
 import { heading, queryPicker, vhostOf, vhostPicker } from '../parts/elements.js';
 import { messageView } from '../parts/message_view.js';
+import { findEvents, traceCard, tracePolicies } from '../parts/trace.js';
 
 const TITLE = 'Find a message';
 const PROPERTIES = [
@@ -18,12 +19,14 @@ const INCOMPLETE_MAX = 10;
 const BODY_BYTES_MAX = 10000;
 
 export function open(page) {
-    /** The latest search: `{ vhost, result?, error? }`. It reads all messages, so a refresh does not repeat it. */
+    /** The latest search: `{ vhost, result?, error?, trace? }`. It reads all messages, so a refresh does not repeat it. */
     let search = null;
+    let policies = [];
     const property = () => page.query.by ?? 'message_id';
 
     async function load(signal) {
         await loadVhosts(signal);
+        policies = vhostOf(page) ? await tracePolicies(vhostOf(page), signal) : [];
         if (search || !page.query.id) return;
         const current = { vhost: vhostOf(page) };
         search = current;
@@ -36,6 +39,8 @@ export function open(page) {
         } catch (error) {
             current.error = error;
         }
+        page.redraw();
+        current.trace = await findEvents(page, { vhost: current.vhost, property: property(), id: page.query.id }, signal);
     }
 
     function onQuery() {
@@ -89,7 +94,15 @@ export function open(page) {
         title: TITLE,
         load,
         onQuery,
-        view: () => [heading(TITLE), h('section', { class: 'card', 'aria-label': TITLE }, form(), content())],
+        view: () => [
+            heading(TITLE),
+            h(
+                'div',
+                { class: 'stack' },
+                h('section', { class: 'card', 'aria-label': TITLE }, form(), content()),
+                vhostOf(page) && traceCard(page, { vhost: vhostOf(page), policies, found: search?.trace }),
+            ),
+        ],
     };
 }
 

@@ -1,4 +1,4 @@
-// The map of a virtual host: exchanges, queues, bindings, dead-letter paths and alternate exchanges.
+// The map of a virtual host: exchanges, queues, bindings, dead-letter paths, alternate exchanges, shovels and federation.
 
 import { h } from '../core/view.js';
 import { get, path } from '../core/api.js';
@@ -18,6 +18,8 @@ const COLUMNS = {
     queues: `name,messages,delay_queue,flow.left.dead_lettered,arguments,effective_policy_definition,${rateOf('publish')},${rateOf('deliver_get')}`,
     bindings: 'source,destination,destination_type,routing_key,arguments',
     policies: 'name,definition',
+    shovels: 'name,src_uri,src_queue,src_exchange,dest_uri,dest_queue,dest_exchange',
+    'federation-links': 'type,uri,upstream,exchange,upstream_exchange,queue,upstream_queue',
 };
 
 /** Messages leave a delay queue as dead letters, which the broker only counts. Returns the counts for the next call. */
@@ -39,9 +41,9 @@ export function open(page) {
         const vhost = vhostOf(page);
         if (map && map.vhost === vhost && Date.now() < map.reloadAt) return;
         const list = ([kind, columns]) => (vhost ? get(path(kind, vhost), { columns }, { signal }) : []);
-        const [exchanges, queues, bindings, policies] = await Promise.all(Object.entries(COLUMNS).map(list));
+        const [exchanges, queues, bindings, policies, shovels, links] = await Promise.all(Object.entries(COLUMNS).map(list));
         const deadLettered = addDelayRates(queues, map?.vhost === vhost ? map.deadLettered : new Map());
-        const nodes = topology({ exchanges, queues, bindings, policies }, labelOf);
+        const nodes = topology({ vhost, exchanges, queues, bindings, policies, shovels, links }, labelOf);
         map = { vhost, nodes, deadLettered, reloadAt: Date.now() + (nodes.length + bindings.length) * RELOAD_MS_PER_OBJECT };
     }
 

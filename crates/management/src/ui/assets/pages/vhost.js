@@ -36,11 +36,11 @@ export function open(page) {
         if (await deleteVhost(vhost)) go(['vhosts']);
     }
 
-    const trace = () =>
+    const switchFirehose = () =>
         attempt(
-            'Change tracing',
+            'Switch the firehose',
             () => put(endpoint, { ...metadataOf(vhost), tracing: !vhost.tracing }),
-            vhost.tracing ? 'Tracing disabled' : 'Tracing enabled: messages are copied to amq.rabbitmq.trace',
+            vhost.tracing ? 'Firehose stopped' : 'Firehose started: messages are copied to amq.rabbitmq.trace',
         ).then(page.reload);
 
     const protect = () =>
@@ -67,7 +67,7 @@ export function open(page) {
         rangePicker(page),
         h('a', { class: 'button', href: link(['map'], { vhost: name }) }, 'Map'),
         isAdministrator &&
-            button(vhost.tracing ? 'Stop tracing' : 'Trace', trace, {
+            button(vhost.tracing ? 'Stop the firehose' : 'Start the firehose', switchFirehose, {
                 title: 'Copy all published and delivered messages to amq.rabbitmq.trace',
             }),
         isAdministrator && deletion(),
@@ -77,7 +77,7 @@ export function open(page) {
         heading(name, {
             crumbs: [['Virtual hosts', ['vhosts']]],
             beside: [
-                vhost?.tracing && tag('tracing', 'warn'),
+                vhost?.tracing && tag('firehose', 'warn'),
                 vhost?.protected_from_deletion && tag('protected', 'accent', 'Protected from deletion'),
             ],
             actions: vhost && actions(),

@@ -57,7 +57,7 @@ export function open(page) {
                         'span',
                         { class: 'tags' },
                         (vhost.tags ?? []).map((one) => tag(one)),
-                        vhost.tracing && tag('tracing', 'warn'),
+                        vhost.tracing && tag('firehose', 'warn'),
                     ),
             },
             { ...number('Ready', 'messages_ready'), cell: (vhost) => figure(backlogOf(vhost).messages_ready, count) },

@@ -123,7 +123,6 @@ function node(object, x, y, vhost, isHere, title) {
         'a',
         {
             href: link([isExchange ? 'exchanges' : 'queues', vhost, object.name || 'amq.default']),
-            'aria-label': `${object.kind} ${shown}`,
             class: ['node', object.kind, isHere && 'here'],
             key: object.id,
         },

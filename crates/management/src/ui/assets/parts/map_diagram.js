@@ -27,7 +27,13 @@ const KEY_INSET = 14;
 /** Vertical offset at which edges that point to the left end, so that they do not cover those that begin there. */
 const BACKWARD_OFFSET = 12;
 
-export const EDGE_NAMES = { binding: 'Binding', 'dead-letter': 'Dead letters', alternate: 'Alternate exchange' };
+export const EDGE_NAMES = {
+    binding: 'Binding',
+    'dead-letter': 'Dead letters',
+    alternate: 'Alternate exchange',
+    shovel: 'Shovel',
+    federation: 'Federation',
+};
 
 const nameOf = (node) => node.name || '(default exchange)';
 const isBackward = ({ edge, cells }) => cells[0].node === edge.to;
@@ -93,21 +99,21 @@ function lengthOf({ messages, delay_queue: isDelayQueue }) {
 }
 
 function nodeView({ node, x, y, height }, vhost, isMarked) {
-    const { id, kind, name, object } = node;
-    const detail = !object ? 'does not exist' : kind === 'queue' ? lengthOf(object) : object.type;
+    const { id, kind, name, object, uri } = node;
+    const detail = uri ?? (!object ? 'does not exist' : kind === 'queue' ? lengthOf(object) : object.type);
     const rates = object && ratesOf(node);
     const line = (offset, text, style) => h('text', { class: style, x: x + WIDTH / 2, y: y + offset - (rates ? 7 : 0) }, text);
     return h(
         object ? 'a' : 'g',
         {
             href: object && link([`${kind}s`, vhost, name || 'amq.default']),
-            class: ['node', kind, isMarked && 'here', !object && 'missing'],
+            class: ['node', kind, isMarked && 'here', !object && (uri ? 'remote' : 'missing')],
             key: id,
         },
         h('title', {}, `${kind} ${nameOf(node)}: ${detail}${rates ? `, ${rates}` : ''}`),
         h('rect', { x, y: y - height / 2, width: WIDTH, height, rx: kind === 'queue' ? 5 : 22 }),
         line(-3, shortened(nameOf(node), 20)),
-        line(12, detail, 'sub'),
+        line(12, shortened(detail, 26), 'sub'),
         rates && line(26, rates, 'sub rates'),
     );
 }

@@ -79,7 +79,7 @@ function matching(entries, text) {
 
 export function openSearch() {
     if (document.querySelector('dialog[open]')) return;
-    const pages = PAGES.filter((page) => page.menu && may(page.needs)).map(({ name, title, at }) => ({
+    const pages = PAGES.filter((page) => page.title && may(page.needs)).map(({ name, title, at }) => ({
         page: name,
         label: 'Page',
         name: title,
