@@ -441,7 +441,7 @@ impl Run {
         if self.setup.exchanges.contains(&crate::scenario::Exchange::Delayed) {
             holders.push(self.get("exchanges/%2F/delayed").await?);
         }
-        // docs/guides/undeliverable-messages.md: "At rest, `entered` is the number of messages in the queue plus the sum of `left`."
+        // docs/guides/undeliverable-messages.md: "While no messages are moving, `entered` is the number of messages"
         let is_empty = |holder: &&Value| {
             let left = holder["flow"]["left"]
                 .as_object()

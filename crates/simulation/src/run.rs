@@ -273,7 +273,7 @@ impl Run {
                     _ => Box::pin(dialogues::hold(subject, nodes, self.dialogue_count)),
                 };
                 // A link may run on any node, and repeats messages when it moves.
-                // docs/guides/federation.md: "Its `redelivered` marks a possible duplicate."
+                // docs/guides/federation.md: "The `redelivered` field of that entry marks a possible duplicate."
                 let has_link = matches!(subject, Subject::Federation(_));
                 let nodes = if has_link { (0..self.setup.nodes).collect() } else { nodes.to_vec() };
                 self.dialogues.push(Dialogue { subject, nodes, began_ms: crate::model::now(), outcome });

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Orders come in waves that are faster than shipping for a while, so that a backlog grows and shrinks. Refunds are
-//! transactional messages. `docs/guides/testing.md` lists the other parts, and the faults of an incident.
+//! transactional messages. `docs/guides/testing.md` describes the demo.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

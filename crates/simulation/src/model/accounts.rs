@@ -49,7 +49,7 @@ impl Model {
 
     /// Takes a returned message, and the publishes that the next confirm has answered.
     ///
-    /// docs/reference/queues-and-exchanges.md: "The next confirm after a return is that of the returned message, and of no other."
+    /// docs/reference/queues-and-exchanges.md: "confirm after a `basic.return` covers the returned message and no other."
     pub(crate) fn returned(&mut self, channel: ChannelId, id: MessageId, answered: &[Sent], is_ack: bool) {
         match *answered {
             [sent @ Sent::Withdrawal(cancelled)] if cancelled == id => {

@@ -22,7 +22,7 @@ impl Model {
     /// Whether the queue that a line of the log names may have got a message after the end of its last consumer, and has
     /// dead-lettered it by itself. With an immediate deletion, that message would have been unroutable.
     ///
-    /// docs/reference/differences.md: "only after the dead letters that it has at that moment have arrived"
+    /// docs/reference/differences.md: "only after the dead letters that were pending when the deletion was triggered"
     pub(super) fn may_have_late_dead_letters(&self, line: &str) -> bool {
         let is_named = |queue: &QueueId| line.contains(&format!("\"{}\"", Place::Queue(*queue).name()));
         let Some(queue) = (0..self.setup.queues.len()).find(is_named) else { return false };
@@ -39,7 +39,7 @@ impl Model {
 
     /// Whether a queue must be deleted once all clients have gone: it has had a consumer since its last declaration.
     ///
-    /// docs/guides/clusters.md: "it is deleted with its messages unless a consumer comes within 30 seconds"
+    /// docs/guides/clusters.md: "it is deleted with its messages unless a consumer subscribes within 30 seconds"
     pub(crate) fn is_abandoned(&self, queue: QueueId) -> bool {
         let (spec, place) = (&self.setup.queues[queue], Place::Queue(queue));
         // docs/reference/differences.md: "cancels this deletion"

@@ -168,7 +168,7 @@ impl Model {
     /// Whether the queue may have taken a delivery back in a span, or have got a late settlement of an earlier one.
     pub(super) fn may_be_taken_back(&self, copy: &Copy, queue: QueueId, from: Time, to: Time) -> bool {
         // docs/guides/clusters.md: "Consumers first get the old messages, marked as redelivered"
-        // docs/guides/clusters.md: "keeps its messages, and the queue continues when it has settled them"
+        // docs/guides/clusters.md: "keeps its unacknowledged messages, and delivery resumes once they are settled"
         let is_kept = self.setup.queues[queue].features.iter().copied().any(Feature::restricts_unacked);
         // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message"
         let in_flight =
@@ -229,7 +229,7 @@ impl Model {
 
     /// Takes the messages of a consumer that has more than its prefetch, each with the time of its delivery.
     ///
-    /// docs/guides/clusters.md: "Messages that a consumer had before do not count towards its prefetch."
+    /// docs/guides/clusters.md: "Messages delivered to a consumer before the migration do not count towards its prefetch."
     pub(crate) fn may_exceed_prefetch(
         &self,
         place: Place,

@@ -196,7 +196,7 @@ impl Model {
         self.check_repeated_death(delivery, queue)
     }
 
-    /// docs/guides/clusters.md: "repeated one is marked as redelivered, and so is one that a former leader sends late"
+    /// docs/guides/clusters.md: "duplicate is marked as redelivered, and so is a message that a former leader sends late"
     fn check_repeated_death(&mut self, delivery: &Delivery, source: QueueId) -> Verdict {
         let deaths = delivery.props.deaths();
         // Otherwise the source may have had the message twice.
@@ -261,14 +261,14 @@ impl Model {
         Rule::Offsets.require(skipped.is_none(), || {
             format!("a consumer has skipped offsets of a stream: {skipped:?}")
         })?;
-        // docs/guides/streams.md: "After a leader change they continue where they were."
+        // docs/guides/streams.md: "After a leader change, consumers continue where they were."
         let is_increasing = last.is_none_or(|last| last < offset);
         Rule::Offsets.require(is_increasing, || format!("the offset {offset} follows {last:?}"))
     }
 
     /// A message is gone after a purge, a deletion or a move, unless a consumer or another job could hold it then.
     ///
-    /// docs/reference/http-api.md: "`finished` only when its removals are on disk."
+    /// docs/reference/http-api.md: "`finished` only once the removal of its messages has been written to disk."
     fn check_removal(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let message = &self.messages[delivery.id];
         let emptied = message.confirmed.and_then(|confirmed| self.history.emptied_after(queue, confirmed));

@@ -212,7 +212,7 @@ impl History {
     /// Whether the change is the deletion of a replicated queue whose consumer a fault may have ended, or of the source of
     /// a shovel.
     ///
-    /// docs/guides/clusters.md: "The time begins again with each new leader"
+    /// docs/guides/clusters.md: "The grace period begins again with each new leader"
     fn may_have_grace(&self, change: &Change) -> bool {
         let (Origin::LastConsumer | Origin::Shovel(..), Fact::Exists(queue)) = (change.origin, &change.fact)
         else {

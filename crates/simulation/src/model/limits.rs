@@ -18,7 +18,7 @@ impl Model {
     pub(crate) fn found_empty(&mut self, place: Place, asked: Time) {
         let Place::Queue(queue) = place else { return };
         // docs/guides/rate-limits.md: "Without a token, `basic.get` answers `get-empty`."
-        // docs/guides/message-groups.md: "`basic.get` can find nothing in a queue that is not empty"
+        // docs/guides/message-groups.md: "`basic.get` can answer `get-empty` although the queue is not empty"
         let withholds = |it| {
             matches!(
                 it,
@@ -47,7 +47,7 @@ impl Model {
         if asked >= self.drain_began { self.check_length(delivery, queue) } else { Ok(()) }
     }
 
-    /// docs/reference/queues-and-exchanges.md: "limits for ready messages and the bytes of their bodies"
+    /// docs/reference/queues-and-exchanges.md: "the number of ready messages and on their total body size in bytes"
     fn check_length(&mut self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (message, spec) = (&self.messages[delivery.id], &self.setup.queues[queue]);
         let refuses = spec.has(Feature::RejectPublish) || spec.has(Feature::RejectPublishDlx);
@@ -59,7 +59,7 @@ impl Model {
         else {
             return Ok(());
         };
-        // docs/guides/clusters.md: "One that becomes full afterwards takes the messages all the same."
+        // docs/guides/clusters.md: "A queue that becomes full after this check still accepts the messages."
         let may_exceed = refuses
             && (message.transaction.is_some() || self.features(queue, 0).any(|it| it == Feature::Tenants))
             || self

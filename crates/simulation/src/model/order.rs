@@ -138,7 +138,7 @@ impl Model {
             .then_some(at)
     }
 
-    /// docs/guides/message-groups.md: "unacknowledged messages per group, 1 to 65,535, all at one consumer"
+    /// docs/guides/message-groups.md: "unacknowledged messages per group (1 to 65,535), all held by the same consumer"
     /// docs/guides/message-groups.md: "A consumer that stays connected during a leader change keeps its deliveries."
     pub(super) fn check_group(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (key, spec) = (self.messages[delivery.id].spec.key, &self.setup.queues[queue]);
@@ -161,7 +161,7 @@ impl Model {
             .require(held.is_none(), || format!("message {held:?} of its group is not settled"))
     }
 
-    /// docs/guides/message-groups.md: "receives it again before later ones"
+    /// docs/guides/message-groups.md: "is redelivered before later messages of its group"
     pub(super) fn check_group_order(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let this = &self.messages[delivery.id];
         if !self.setup.queues[queue].has(Feature::Groups) || !this.is_routed_at_once() {

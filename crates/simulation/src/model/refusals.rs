@@ -99,7 +99,7 @@ impl Model {
                 self.may_leave_gap(commit, channel, queue) || self.may_be_returned(commit, queue)
             }
             (406, Some(_), Some(queue)) if text.contains("rejects publishes") => self.may_refuse(queue),
-            // docs/reference/storage-limits.md: "with `reject-publish` together with its ready messages"
+            // docs/reference/storage-limits.md: "waiting dead letters and ready messages count together"
             (406, Some(_), Some(queue))
                 if text.contains("has no room")
                     && self.setup.queues[queue].has(Feature::AtLeastOnce)
@@ -112,7 +112,7 @@ impl Model {
                 Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now()))
             }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
-            // docs/guides/clusters.md: "`queue.delete` for that queue waits 5 s for them, and then fails with 406."
+            // docs/guides/clusters.md: "`queue.delete` for that queue waits 5 s for these messages to leave"
             (406, ..) if !text.contains("free disk space") && !text.contains("keeps committed messages") => {
                 false
             }
@@ -165,7 +165,7 @@ impl Model {
         let (queues, opened) = (&self.setup.queues, self.channels[channel].opened);
         let may_refuse =
             |it| self.may_refuse(it) || self.may_migrate(it, opened) || !self.has_existed_since(it, opened);
-        // docs/guides/clusters.md: "queues that drop duplicates in more than one participant"
+        // docs/guides/clusters.md: "deduplicating queues that belong to more than one participant"
         let has_two_places = queues.iter().filter(|spec| spec.drops_duplicates()).count() > 1;
         queues.iter().any(QueueSpec::has_named_consumers)
             || (0..queues.len()).any(may_refuse)
@@ -189,7 +189,7 @@ impl Model {
     /// Whether a node may have been without a majority for so long that it closes its connections, even idle ones.
     /// A queue whose own group still has a majority then gives their messages to others.
     ///
-    /// docs/guides/clusters.md: "are closed with 320 after `cluster.isolation_timeout_s` (20)"
+    /// docs/guides/clusters.md: "Closed with error 320 after `cluster.isolation_timeout_s` (20 seconds)"
     fn may_be_dismissed(&self, node: NodeId) -> bool {
         let faults = &self.history.faults;
         let may_lack_majority = |at| {

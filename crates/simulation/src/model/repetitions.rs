@@ -67,7 +67,7 @@ impl Model {
             .require(self.holder_of(copy, queue).is_none(), || "two consumers have it".to_owned())?;
         // If an earlier delivery has already shown that the settlement was undone, this one proves nothing.
         let Some(finished) = copy.finished.filter(|it| it.sent >= copy.last_timely.0) else { return Ok(()) };
-        // docs/guides/streams.md: "and all messages after an unacknowledged one"
+        // docs/guides/streams.md: "as well as every message that follows an unacknowledged message"
         let has_reason = self.may_be_undone(finished, copy, queue)
             || Excuse::EarlierOffset.covers(is_stream && self.may_follow_open_message(delivery, queue));
         Rule::SettlementLasts
@@ -77,7 +77,7 @@ impl Model {
     /// However many jobs try to move a message, a target gets one copy without the flag `redelivered`. This is checked where
     /// the moves from one queue are its only way, and that queue has it once.
     ///
-    /// docs/guides/undeliverable-messages.md: "no later attempt gives the others a second copy"
+    /// docs/guides/undeliverable-messages.md: "no later attempt gives the other queues a second copy"
     pub(super) fn check_moved_once(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let message = &self.messages[delivery.id];
         let is_repeated = message.copies.get(&delivery.place).is_some_and(|copy| copy.was_unmarked);
@@ -108,8 +108,7 @@ impl Model {
         let is_checked = |message: &super::Message| {
             let waits =
                 matches!(message.spec.to, Target::Exchange(Exchange::Delayed | Exchange::Transactional));
-            // docs/reference/ways-into-a-queue.md: "A message whose first copy the same transaction acknowledges or
-            // rejects"
+            // docs/reference/ways-into-a-queue.md: "A message published in the same transaction that acknowledges or"
             let settles =
                 |first| self.commits.iter().any(|it| it.first == Some(first) && !it.settlements.is_empty());
             !waits

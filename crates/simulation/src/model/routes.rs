@@ -84,7 +84,7 @@ impl Model {
 
     /// Whether the broker may have kept a message as undeliverable when it has left a queue.
     ///
-    /// docs/guides/undeliverable-messages.md: "The broker keeps messages that it has confirmed but cannot place."
+    /// docs/guides/undeliverable-messages.md: "The broker keeps confirmed messages that it cannot put into a target queue."
     pub(super) fn may_be_unplaceable_from(&self, id: MessageId, queue: QueueId) -> bool {
         let (reasons, sent) = (self.reasons_to_leave(id, queue), self.messages[id].sent);
         let Some(target) = self.setup.queues[queue].dead_letter_target() else {
@@ -126,7 +126,7 @@ impl Model {
 
     /// Checks the reason for which the broker keeps undeliverable messages of a queue.
     ///
-    /// docs/reference/http-api.md: "A dead letter that is moved or copied may pass its former queues again; this does not count as a cycle."
+    /// docs/reference/http-api.md: "may re-enter queues that it has already been in; this does not count as a cycle."
     pub(crate) fn check_undeliverable(&mut self, source: &str, reason: &str) {
         let queues = &self.setup.queues;
         let Some(source) = (0..queues.len()).find(|queue| crate::wire::queue_name(*queue) == source) else {
@@ -135,7 +135,7 @@ impl Model {
         self.check(reason != "cycle" || self.is_on_cycle(source), || {
             format!("q{source} reports a cycle, but is on none")
         });
-        // docs/guides/undeliverable-messages.md: "source is the queue that it was to reach"
+        // docs/guides/undeliverable-messages.md: "source is the intended destination queue"
         let may_lack_target = self.setup.queues[source].dead_letter_target().is_some()
             || !self.history.is_certain(Fact::Exists(source), 0, Time::MAX)
             || self.is_migrated(source)
@@ -235,7 +235,7 @@ impl Model {
 
     /// Whether a queue can have stored a message only once, whatever the flag `redelivered` says.
     ///
-    /// docs/guides/clusters.md: "A failure can leave it there twice while it is moved, migrated,"
+    /// docs/guides/clusters.md: "A failure can duplicate a job while it is being moved, migrated,"
     pub(super) fn has_one_copy(&self, id: MessageId, queue: QueueId) -> bool {
         let sent = self.messages[id].sent;
         let is_calm = !self.history.is_disturbed(sent, now());

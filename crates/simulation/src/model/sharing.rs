@@ -101,7 +101,7 @@ impl Model {
         })
     }
 
-    /// docs/reference/queues-and-exchanges.md: "one consumer gets all messages, the next one takes over when it ends"
+    /// docs/reference/queues-and-exchanges.md: "only one consumer receives messages, and the next consumer takes over"
     /// docs/guides/clusters.md: "so that an exclusive or single active consumer keeps its place"
     fn check_single_active(&mut self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (shares, has_workers) =
@@ -168,7 +168,7 @@ impl Model {
         self.shares[&queue].consumers.iter().filter(is_held).map(|(_, consumer)| *consumer)
     }
 
-    /// docs/guides/partitions.md: "each further partition goes to the next one"
+    /// docs/guides/partitions.md: "each subsequent partition goes to the next worker in turn"
     fn check_partition(&mut self, delivery: &Delivery, queue: QueueId, index: i32) -> Verdict {
         let (consumer, shares) = ((delivery.channel, delivery.consumer), &self.shares[&queue]);
         let other =
@@ -212,7 +212,7 @@ impl Model {
 
     /// docs/guides/fair-queues.md: "waits for at most one message of each other tenant"
     ///
-    /// docs/guides/fair-queues.md: "If it has to be read from disk, the others continue meanwhile"
+    /// docs/guides/fair-queues.md: "If that message has to be read from disk, other tenants are served meanwhile"
     fn check_turns(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (this, consumer) = (&self.messages[delivery.id], (delivery.channel, delivery.consumer));
         let asked = self.asked(delivery);

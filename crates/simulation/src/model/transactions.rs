@@ -79,7 +79,7 @@ impl Model {
     /// A committed message whose queue was deleted after its publish is undeliverable, unless a retry has sent it on or it
     /// has expired where the model reads it.
     ///
-    /// docs/guides/clusters.md: "queue that was deleted since their publish are"
+    /// docs/guides/clusters.md: "queue is deleted between the publish and the commit"
     pub(super) fn check_deleted_targets(&mut self) {
         if self.setup.is_rabbitmq || self.history.may_have_happened(Fact::Retry, true, 0) {
             return;
@@ -124,15 +124,14 @@ impl Model {
         let acks = commit.settlements.iter().filter(move |(.., how)| is_atomic && *how == Settlement::Ack);
         acks.filter_map(|(id, place, _)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
-            // docs/guides/clusters.md: "A job that is in its queue twice gives two results"
+            // docs/guides/clusters.md: "If a queue contains two copies of a job, each copy produces a result"
             let may_be_there_twice = !self.has_one_copy(*id, queue) || self.may_migrate(queue, message.sent);
             let spec = &self.setup.queues[queue];
             let is_certain = (spec.kind != QueueType::Stream || spec.has_named_consumers())
                 && !may_be_there_twice
                 && self.stays_until_acknowledged(*id, queue);
             let (delivered, ..) = message.copies[place].last_timely;
-            // docs/guides/clusters.md: "A commit that a fault holds up can still succeed after its job was delivered
-            // again."
+            // docs/guides/clusters.md: "delayed by a fault can still succeed after its job was redelivered"
             let has_crossed = self.setup.nodes > 1
                 && commit.answered.is_some_and(|answered| delivered <= answered)
                 && self.history.is_disturbed(commit.sent, delivered);
