@@ -30,6 +30,7 @@ const EVENTS = {
     dead_lettered: 'Dead-lettered from',
 };
 
+const escaped = (name) => name.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
 const hoursOf = (page) => page.query.hours ?? '1';
 
 /** Returns `{ events, isPartial }` for the messages whose `property` is `id`. Without a trace, there are no events. */
@@ -44,6 +45,12 @@ export async function findEvents(page, { vhost, property, id }, signal) {
     }
 
     try {
+        const queues = await get(
+            path('queues', vhost),
+            { page: 1, name: `^${escaped(STREAM)}$`, use_regex: true, columns: 'name' },
+            { signal },
+        );
+        if (queues.items.length === 0) return { events: [] };
         const hours = hoursOf(page);
         const events = await entriesWith({ [property]: id }, hours === 'all' ? undefined : brokerTimeMs() - hours * 3600000);
         // While a message is only on disk, its entries have no properties, but only its queue and its number there.
@@ -53,7 +60,7 @@ export async function findEvents(page, { vhost, property, id }, signal) {
             events.push(...(await entriesWith({ queue: copy.queue, id: copy.id, exchange: null }, copy.at_ms)));
         return { events: events.sort((a, b) => a.at_ms - b.at_ms), isPartial };
     } catch (error) {
-        return error.status === 404 ? { events: [] } : { events: [], error };
+        return { events: [], error };
     }
 }
 
@@ -119,7 +126,7 @@ async function start(page, vhost) {
             const { policy: name, type } = await get(path('queues', vhost, queue));
             if (type === 'stream') throw new Error('streams cannot be traced');
             // Only one policy applies to a queue, so a second one would have no effect, or replace the queue's settings.
-            const pattern = `^${queue.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&')}$`;
+            const pattern = `^${escaped(queue)}$`;
             const policy = name
                 ? await get(path('policies', vhost, name))
                 : { vhost, name: `trace-${queue}`, pattern, 'apply-to': 'queues', priority: -1, definition: {} };
