@@ -132,7 +132,10 @@ fn an_error_contains_file_key_value_and_allowed_values() {
             "[security]\nloopback_users = [\"\"]",
             "security.loopback_users is \"\", but must be a text of 1 to 255 bytes",
         ),
-        ("[node]\nshard = 1", "line 2: unknown key node.shard; the key must be one of: cluster_name, data_dir, "),
+        (
+            "[node]\nshard = 1",
+            "line 2: unknown key node.shard; the key must be one of: cluster_name, data_dir, ",
+        ),
         ("[nodes]\nshards = 1", "line 1: unknown key nodes"),
         ("[node]\nshards = \"two\"", "line 2: node.shards is a text in quotes, but must be a whole number"),
         ("node = 1", "node is a whole number, but must be a table"),
