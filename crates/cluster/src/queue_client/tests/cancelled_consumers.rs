@@ -41,11 +41,11 @@ fn requests(test: &TestClient) -> Vec<QueueRequest> {
 
 #[test]
 fn a_delivery_with_no_ack_is_acknowledged_only_if_it_reaches_the_client() {
-    for is_late in [false, true] {
+    for (no_ack, is_late) in [(true, false), (true, true), (false, true)] {
         let mut test = TestClient::new(QueueHome::Group(1), "");
         let (reply, _answer) = oneshot::channel();
         let mut spec = Box::new(consumer_spec(8));
-        spec.no_ack = true;
+        spec.no_ack = no_ack;
         let reply_to = ReplyTo::Consumer(Arc::clone(&test.client), reply);
         test.request(ShardInput::Request(QUEUE, QueueRequest::Consume(spec), reply_to));
         test.announce_leader(2, 1);
