@@ -441,7 +441,7 @@ impl Run {
         if self.setup.exchanges.contains(&crate::scenario::Exchange::Delayed) {
             holders.push(self.get("exchanges/%2F/delayed").await?);
         }
-        // docs/guides/undeliverable-messages.md: "While no messages are moving, `entered` is the number of messages"
+        // docs/guides/undeliverable-messages.md: "If 100 entered, and `left` shows 90 `acknowledged` and 3 `expired`,"
         let is_empty = |holder: &&Value| {
             let left = holder["flow"]["left"]
                 .as_object()

@@ -375,7 +375,7 @@ impl Run {
                 let bind = |exchange| {
                     (wire::bind(queue, exchange, true), Some((Fact::Bound(queue, exchange), true)))
                 };
-                // docs/guides/change-a-queue.md: "The queue accepts the previous arguments until its next change"
+                // docs/guides/change-a-queue.md: "accepts declarations with the previous arguments until you alter it"
                 let is_accepted = self.alterations.get(&queue).is_none_or(|all| all.len() < 2);
                 self.administer(
                     spec.node % self.expected_nodes().end,

@@ -112,7 +112,7 @@ impl Model {
                 Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now()))
             }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
-            // docs/guides/clusters.md: "`queue.delete` for that queue waits 5 s for these messages to leave"
+            // docs/guides/clusters.md: "waits 5 s for these messages to leave, and then fails with 406."
             (406, ..) if !text.contains("free disk space") && !text.contains("keeps committed messages") => {
                 false
             }

@@ -108,7 +108,7 @@ impl Model {
         let is_checked = |message: &super::Message| {
             let waits =
                 matches!(message.spec.to, Target::Exchange(Exchange::Delayed | Exchange::Transactional));
-            // docs/reference/ways-into-a-queue.md: "A message published in the same transaction that acknowledges or"
+            // docs/reference/ways-into-a-queue.md: "in the same transaction that acknowledges or rejects its first copy"
             let settles =
                 |first| self.commits.iter().any(|it| it.first == Some(first) && !it.settlements.is_empty());
             !waits

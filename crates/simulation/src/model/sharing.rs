@@ -101,7 +101,7 @@ impl Model {
         })
     }
 
-    /// docs/reference/queues-and-exchanges.md: "only one consumer receives messages, and the next consumer takes over"
+    /// docs/reference/queues-and-exchanges.md: "only one consumer receives messages, and the next consumer takes over when that one ends"
     /// docs/guides/clusters.md: "so that an exclusive or single active consumer keeps its place"
     fn check_single_active(&mut self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let (shares, has_workers) =
