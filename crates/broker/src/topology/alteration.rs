@@ -25,7 +25,7 @@ use crate::arguments::{
 use crate::codec::field_table;
 use crate::policy::PolicyScope;
 
-/// The record of failures cuts longer hints, and half a command must never be advised.
+/// `warren failures` truncates longer hints. A truncated command would still run, but make only a part of the change.
 const ADVISED_BYTES_MAX: usize = 400;
 
 /// The arguments that a queue had before their last change.
@@ -56,6 +56,7 @@ fn alterable() -> impl Iterator<Item = &'static Setting> {
 #[must_use]
 pub fn fingerprint(arguments: &FieldTable) -> u64 {
     let mut hasher = DefaultHasher::new();
+    // This runs for each declaration, and most have no arguments, so those skip the table of settings.
     for setting in alterable().take_while(|_| !arguments.inner().is_empty()) {
         let Some(value) = arguments.inner().get(setting.name) else { continue };
         // No text with an effect is longer, and some arguments accept a value of any size.

@@ -108,9 +108,11 @@ pub(super) async fn import_to(
         }
     }
     // Queues are altered last, because their dead letters may need the exchanges and bindings of the same file.
-    for (mut step, update) in updates.into_iter().zip(update.into_iter().cycle()) {
-        step.prepare_update(update, &target.read(Topology::clone)).await;
-        target.apply(vec![step], QUEUE).await.into_iter().for_each(|reported| report.add(reported));
+    if let Some(update) = update {
+        for mut step in updates {
+            step.prepare_update(update, &target.read(Topology::clone)).await;
+            target.apply(vec![step], QUEUE).await.into_iter().for_each(|reported| report.add(reported));
+        }
     }
     for key in unknown_keys(file) {
         report.add(report_section(key, ImportOutcome::Failed, "unknown section"));
