@@ -65,7 +65,7 @@ impl Run {
     /// Two paused nodes can be the majority of a group. The other nodes then end their links to its leader, but cannot
     /// replace it. To that leader, it is they that were cut off.
     ///
-    /// docs/guides/clusters.md: "The link to the node of a consumer breaks"
+    /// docs/guides/clusters.md: "A queue's node loses its connection to a consumer's node."
     fn note_pause(&mut self, node: NodeId) {
         self.faults.paused.insert(node);
         let nodes = if self.faults.paused.len() > 1 { (1 << self.setup.nodes) - 1 } else { 1 << node };

@@ -273,7 +273,7 @@ impl Run {
                     _ => Box::pin(dialogues::hold(subject, nodes, self.dialogue_count)),
                 };
                 // A link may run on any node, and repeats messages when it moves.
-                // docs/guides/federation.md: "The `redelivered` field of that entry marks a possible duplicate."
+                // docs/guides/federation.md: "If `redelivered` is true in an entry, the message may be a duplicate."
                 let has_link = matches!(subject, Subject::Federation(_));
                 let nodes = if has_link { (0..self.setup.nodes).collect() } else { nodes.to_vec() };
                 self.dialogues.push(Dialogue { subject, nodes, began_ms: crate::model::now(), outcome });
@@ -572,7 +572,7 @@ impl Call {
             _ => has_moved,
         };
         let problem = || format!("a request has failed: {response:?} for {:?}", self.request);
-        // docs/guides/clusters.md: "The HTTP API does not wait, but answers 503 in all these cases"
+        // docs/guides/clusters.md: "An HTTP request fails with 503 if it needs an unavailable node"
         match has_reason {
             true => {}
             false if status == 503 || path.starts_with("cluster") => {
