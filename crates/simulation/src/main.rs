@@ -60,10 +60,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[cfg(feature = "simulation")]
 fn random_scenarios_pass() {
     if let Some(file) = variable("FILE") {
-        return assert_eq!(
-            phases::run(&Scenario::from_text(&fs::read_to_string(file).unwrap())).result.problem,
-            None
-        );
+        let scenario = Scenario::from_text(&fs::read_to_string(&file).unwrap());
+        let Some(problem) = phases::run(&scenario).result.problem else { return };
+        println!("scenario {file} fails: {problem}");
+        panic!("the scenario has failed");
     }
     let (first, count) = (number("FIRST", 1), number("SEEDS", 100));
     let (mut confirmed, mut deliveries, mut failed) = (0, 0, 0);
