@@ -71,9 +71,9 @@ struct Arguments {
 enum Command {
     /// Runs a broker until SIGTERM or SIGINT
     Server(ServerArgs),
-    /// Runs a temporary broker with the queues and the traffic of a small shop, to look at in the web UI
+    /// Runs a temporary broker with the queues and traffic of a sample shop, to explore in the web UI
     Demo(settings::DemoArgs),
-    /// Looks for damage in the data directory of a stopped node or in a copy, and says what --salvage would lose;
+    /// Checks the data directory of a stopped node, or a copy of it, for damage and reports what --salvage would lose;
     /// changes nothing
     #[command(
         after_help = "Examples:\n  warren check /var/lib/warren/data\n  warren check --config /etc/warren/warren.toml"
@@ -264,7 +264,7 @@ async fn serve(
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
             Some(request) = requests.recv() => match request {
-                ProcessRequest::Stop => tracing::info!("requested through the control socket: stopping"),
+                ProcessRequest::Stop => tracing::info!("shutdown requested through the control socket: stopping"),
                 ProcessRequest::Override(overlay, result) => {
                     let _ = result.send(reload.override_setting(&node, overlay));
                     continue;
@@ -341,7 +341,7 @@ async fn announce(node: &Node, config: &Config, demo: Option<settings::Demo>) ->
         start_demo_traffic(node.control(), &temporary::amqp_url(config, amqp), has_incident)?;
         print_line("a small shop is taking orders; Ctrl-C ends it and deletes its data");
         if has_incident {
-            print_line("three of its clients have faults, which the overview names within a minute");
+            print_line("three of its clients are faulty; the web UI's overview reports them within a minute");
         }
     }
     print_web_ui(node, config).await;

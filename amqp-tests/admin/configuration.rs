@@ -171,7 +171,7 @@ fn oauth2_can_be_configured_by_the_environment() {
     let wrong = [variables[0], variables[1], ("WARREN_SECURITY__OAUTH2__LEEWAY_S", "9999")];
     let error = check_error("", &wrong);
     assert!(
-        error.contains("by WARREN_SECURITY__OAUTH2__LEEWAY_S: security.oauth2.leeway_s is 9999"),
+        error.contains("from WARREN_SECURITY__OAUTH2__LEEWAY_S: security.oauth2.leeway_s is 9999"),
         "{error}"
     );
     let error = check_error("", &[("WARREN_SECURITY__OAUTH2__ISUER", "x")]);
@@ -206,7 +206,7 @@ fn errors_name_the_file_the_line_and_the_allowed_values() {
             &["warren.toml, line 4: limits.channel_max is 0, but must be in the range 1 to 65535"],
         ),
         ("[node]\nnam = \"x\"\n", &["warren.toml", "line 2", "unknown key node.nam;", "data_dir"]),
-        ("[node]\nname = 5\n", &["warren.toml", "line 2", "node.name is a whole number", "must be a text"]),
+        ("[node]\nname = 5\n", &["warren.toml", "line 2", "node.name is a whole number", "a quoted string"]),
         ("[node\n", &["warren.toml", "line 1"]),
     ];
     for (text, expected) in cases {
@@ -218,13 +218,13 @@ fn errors_name_the_file_the_line_and_the_allowed_values() {
     let cases = [
         (
             ("WARREN_LIMITS__CHANNEL_MAX", "0"),
-            "by WARREN_LIMITS__CHANNEL_MAX: limits.channel_max is 0, but must be in the range 1 to",
+            "from WARREN_LIMITS__CHANNEL_MAX: limits.channel_max is 0, but must be in the range 1 to",
         ),
         (
             ("WARREN_LIMITS__CHANNEL_MAX", "many"),
             "limits.channel_max is \"many\", but must be a whole number",
         ),
-        (("WARREN_LIMITS__CHANEL_MAX", "1"), "by WARREN_LIMITS__CHANEL_MAX: unknown key limits.chanel_max"),
+        (("WARREN_LIMITS__CHANEL_MAX", "1"), "from WARREN_LIMITS__CHANEL_MAX: unknown key limits.chanel_max"),
         (("WARREN_LIMIT__CHANNEL_MAX", "1"), "unknown key limit.channel_max"),
         (("WARREN_TLS__CERTIFICATE", "/nowhere/c.pem"), "tls.key"),
     ];

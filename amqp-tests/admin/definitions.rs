@@ -297,7 +297,7 @@ fn a_whole_export_can_be_imported_into_one_vhost() {
     assert_eq!((status, &report["counts"]["failed"]), (200, &json!(0)));
     let expected = json!({
         "kind": "section", "name": "users", "outcome": "skipped",
-        "reason": "not imported into a single vhost",
+        "reason": "this section does not apply to an import into a single vhost",
     });
     assert_eq!(report["objects"][0], expected);
     assert_eq!(warren(&broker, &["export", "--vhost", "copy"]).json()["queues"][0]["name"], "q");

@@ -317,7 +317,7 @@ fn a_start_that_is_refused_after_a_rebuild_of_the_store_is_refused_again() {
     for attempts in 1..=2 {
         nodes.start_node(0);
         assert!(!nodes.await_end(0).success());
-        assert_eq!(nodes.log_of(0).matches("the other nodes have no copy").count(), attempts);
+        assert_eq!(nodes.log_of(0).matches("no other node has a copy of").count(), attempts);
     }
 }
 

@@ -114,7 +114,7 @@ fn dead_letters_for_a_dead_node_hold_up_no_others_and_arrive_after_its_restart()
     let api = HttpApi::at(&nodes.management()[0]);
     eventually("the finding", || {
         let findings = api.request("GET", "/findings", &json!(null)).1.to_string();
-        findings.contains("Waiting for queue 'away': 50 messages").then_some(())
+        findings.contains("holding 50 messages for queue 'away'").then_some(())
     });
     let away = api.request("GET", "/queues/%2F/away", &json!(null)).1;
     assert_eq!((&away["state"], away.get("messages")), (&json!("down"), None));

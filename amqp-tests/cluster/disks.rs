@@ -94,7 +94,7 @@ fn an_older_copy_of_a_disk_cannot_outvote_the_node_with_the_messages() {
     nodes.start_node(1);
     nodes.start_node(2);
     assert!(!nodes.await_end(2).success(), "the node must end with an error");
-    assert!(nodes.log_of(2).contains("from a time when the node was running"));
+    assert!(nodes.log_of(2).contains("that was taken while the node was running"));
     nodes.start_node(0);
     load.await_progress();
     nodes.wipe(2);
@@ -257,7 +257,7 @@ fn a_node_starts_on_a_disk_that_another_program_has_filled() {
         );
         assert_eq!(publish_to_all(&channel, b"after the alarm").await, Ok(true));
     });
-    assert!(nodes.log_of(0).contains("starting with the space of the file RESERVE"));
+    assert!(nodes.log_of(0).contains("deleted the file RESERVE so that the node can start"));
 }
 
 /// Declares a durable queue, and fills it with messages that cannot be compressed.
@@ -341,7 +341,7 @@ fn a_new_replica_that_does_not_fit_causes_no_alarm_and_is_sent_later() {
     disk.clear();
     fill_queue(&nodes, &json!({"x-queue-type": "quorum"}), 500, 500_000);
     nodes.start_program(2, &program(), &[("WARREN_DISK__FREE_BYTES_MIN", "160000000")]);
-    eventually("the refusal", || nodes.log_of(2).contains("no room for a replica").then_some(()));
+    eventually("the refusal", || nodes.log_of(2).contains("space to receive a replica").then_some(()));
     assert!(!nodes.log_of(2).contains("disk alarm"));
     nodes.stop(2);
     nodes.start_node(2);

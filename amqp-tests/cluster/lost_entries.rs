@@ -177,7 +177,7 @@ fn messages_that_a_new_leader_replaces_are_kept_without_an_alarm() {
     followers.into_iter().for_each(|index| nodes.start_node(index));
     store(&connect(&nodes, followers[0]), "q", "new");
     nodes.start_node(leader);
-    nodes.await_log(leader, "kept messages that the new leader lacks");
+    nodes.await_log(leader, "saved messages that the new leader lacks");
     nodes.await_healthy();
     assert_eq!(HttpApi::at(&nodes.management()[leader]).get("/health/checks/storage").0, 200);
     let conn = connect(&nodes, leader);

@@ -11,6 +11,7 @@ use tokio::runtime::Runtime;
 use super::declarations::{declare, open};
 use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
+use crate::support::wire;
 
 /// Time limit until all nodes have updated their metrics.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -88,4 +89,22 @@ fn metrics_of_all_nodes_add_up() {
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     });
+}
+
+/// After the loss of a majority, operators compare this metric to find the node with the latest data. A restarted node
+/// learns what is committed only from a leader, so the metric must not depend on that.
+#[test]
+fn the_last_written_index_does_not_fall_when_a_node_restarts_without_a_majority() {
+    let mut nodes = Nodes::healthy(3);
+    let client = nodes.connect(0);
+    let channel = client.channel(1);
+    for number in 0..100 {
+        channel.queue_declare(format!("q{number}")).durable().ok();
+    }
+    let written = |nodes: &Nodes| sum(nodes, "rabbitmq_raft_last_written_index");
+    (1..3).for_each(|index| nodes.kill(index));
+    let before = wire::eventually("the metric", || Some(written(&nodes)).filter(|it| *it > 100.0));
+    nodes.kill(0);
+    nodes.start_node(0);
+    wire::eventually("the same index", || (written(&nodes) >= before).then_some(()));
 }

@@ -94,7 +94,7 @@ fn a_paused_node_publishes_the_wills_of_only_those_devices_that_are_away() {
     away.open(&other).disconnect();
     nodes.signal(0, "CONT");
     assert_eq!(watcher.receive().topic, "away");
-    nodes.await_log(0, "its client has connected again");
+    nodes.await_log(0, "its client reconnected");
     nodes.await_healthy();
     watcher.publish(0, "end", &[], b"");
     assert_eq!(watcher.receive().topic, "end");

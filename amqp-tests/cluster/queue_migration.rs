@@ -305,9 +305,11 @@ fn a_queue_that_drops_duplicates_is_not_migrated() {
         declare(&channel, table([("x-message-deduplication", AMQPValue::Boolean(true))])).await;
         publish(&Observations::default(), &channel, &mut 0, IN_FLIGHT_MAX).await.expect("the node is there");
         set_policy(&nodes);
-        let problem = "The queue is not replicated, because it drops duplicates, and its IDs and sequence numbers cannot \
-                       move. Declare a new queue under the policy, and move the messages.";
-        HttpApi::at(&nodes.management()[0]).await_queue(QUEUE, serde_json::json!({"policy_problem": problem}));
+        let problem = "The queue is not replicated, because it drops duplicates, and its message IDs and \
+                   sequence numbers cannot be migrated. Declare a new queue under the policy, and move \
+                   the messages.";
+        HttpApi::at(&nodes.management()[0])
+            .await_queue(QUEUE, serde_json::json!({"policy_problem": problem}));
         nodes.await_log(2, problem);
         publish(&Observations::default(), &channel, &mut 0, IN_FLIGHT_MAX).await.expect("the node is there");
         assert_eq!(u64::from(message_count(&channel).await), IN_FLIGHT_MAX);

@@ -32,7 +32,7 @@ fn a_node_that_is_drained_or_has_no_majority_fails_its_probe_and_closes_clients(
         (failures()[0]["reason"] == "closed_by_broker").then_some(())
     });
     let waited = nodes.command(1, &["status", "--wait", "5"]).expect_err("a node serves no clients");
-    assert!(waited.contains("node1 is drained"), "{waited}");
+    assert!(waited.contains("node 'node1' is drained"), "{waited}");
     nodes.command(1, &["drain", "node1", "--end"]).expect("the end of the drain");
     assert!(is_ready(&nodes, 0));
 
@@ -42,7 +42,7 @@ fn a_node_that_is_drained_or_has_no_majority_fails_its_probe_and_closes_clients(
     ch.consume("q", "").ok();
     (1..3).for_each(|index| nodes.kill(index));
     eventually("the failing probe", || (!is_ready(&nodes, 0)).then_some(()));
-    consumer.expect_close(320, (0, 0), "CONNECTION_FORCED - this node does not reach a majority...");
+    consumer.expect_close(320, (0, 0), "CONNECTION_FORCED - this node cannot reach a majority...");
     // In this time, the node also stops waiting for an election.
     let (mut connections, until) = (0, Instant::now() + Duration::from_secs(4));
     while let Some(left) = until.checked_duration_since(Instant::now()) {

@@ -212,7 +212,7 @@ fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
     eventually("a pending commit", || (overview()["queue_totals"]["commits_pending"] == 1).then_some(()));
     client.abort();
     ch.await_ready("jobs", 1);
-    let text = "PRECONDITION_FAILED - queue 'jobs' in vhost '/' in use: it keeps committed messages...";
+    let text = "PRECONDITION_FAILED - queue 'jobs' in vhost '/' in use: it holds committed messages...";
     conn.channel(2).queue_delete("jobs").expect_close(406, (50, 40), text);
     std::fs::remove_file(stall).expect("the file was there");
     eventually("no pending commit", || (overview()["queue_totals"]["commits_pending"] == 0).then_some(()));

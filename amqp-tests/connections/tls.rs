@@ -98,7 +98,7 @@ fn required_client_certificates_are_verified() {
         let failure = with(certificate.as_ref()).failure().to_ascii_lowercase();
         assert!(failure.contains(expected_text) && !failure.is_empty(), "{failure}");
     }
-    for reason in ["has sent no certificate", "it has expired", "no authority in tls.ca has signed it"] {
+    for reason in ["has sent no certificate", "certificate has expired", "is not signed by a CA in tls.ca"] {
         broker.log_with(&["client certificate refused", reason, "remedy="]);
     }
 }

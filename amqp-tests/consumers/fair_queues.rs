@@ -188,7 +188,8 @@ fn a_policy_waits_until_the_queue_is_empty() {
         }
         words.concat().replace(['a', 'b'], "")
     };
-    let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
+    let waits =
+        "The policy changes tenants or message groups. The change takes effect when the queue is empty.";
     for kind in ["classic", "quorum"] {
         for (has_tenants, new_order) in [(true, "1122"), (false, "1212")] {
             let (conn, api) = (broker.connect(), HttpApi::of(&broker));

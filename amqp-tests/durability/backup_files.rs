@@ -167,7 +167,7 @@ fn truncated_and_damaged_files_are_refused() {
     let file = small_backup(&old);
     let (bytes, mut dice) = (file.bytes(), Dice(38));
     let truncated =
-        (0..bytes.len()).map(|length| (bytes[..length].to_vec(), format!("cut off at byte {length},")));
+        (0..bytes.len()).map(|length| (bytes[..length].to_vec(), format!("truncated at byte {length},")));
     let flipped = (0..1000).map(|_| {
         let bit = usize::try_from(dice.below(i32::try_from(bytes.len() * 8).expect("a small file")))
             .expect("a bit");
@@ -209,7 +209,7 @@ fn a_backup_can_pass_through_pipes_and_a_cut_one_fails() {
     }
     assert_eq!(new.connect().channel(1).pull_all("two"), ["a1", "b2"]);
     let (is_success, error) = restore(&bytes[..bytes.len() - 1], "--append");
-    assert!(!is_success && error.contains("incomplete") && error.contains("cut off"), "{error}");
+    assert!(!is_success && error.contains("incomplete") && error.contains("truncated"), "{error}");
 }
 
 #[test]

@@ -275,7 +275,7 @@ fn scrubbing_replaces_a_damaged_log_segment_without_a_loss() {
     publish(&broker, "q", short_bodies("q", 0..100));
     let place = in_log(&broker, "<q 010>");
     overwrite(&place, b"X");
-    broker.log_with(&["scrubbing has found damage in the log"]);
+    broker.log_with(&["scrubbing has found damage in the write-ahead log"]);
     eventually("the segment to be removed", || (!place.0.exists()).then_some(()));
     assert!(!place.0.with_extension("spare").exists(), "a damaged file must not be reused");
     let metrics = || {
@@ -327,7 +327,7 @@ fn a_chunk_that_does_not_fit_its_descriptor_is_reported_and_can_be_salvaged() {
     broker.restart();
     let conn = broker.connect();
     conn.channel(1).consume("archive", "stuck").ok();
-    broker.log_with(&["its delivery stops at them", "--salvage", "archive"]);
+    broker.log_with(&["delivery stops at the first of them", "--salvage", "archive"]);
     stop(&mut broker);
     broker.salvage();
     assert_eq!(count(&broker, "archive"), 1);

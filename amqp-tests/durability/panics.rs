@@ -70,7 +70,7 @@ fn a_declaration_that_panics_is_undone_and_all_other_objects_stay() {
     conn.channel(3).queue_declare(POISON).expect_close(406, (50, 10), "...internal error...");
     let policy = json!({"pattern": "", "definition": {"max-length": 0}});
     assert_eq!(api.put(&format!("/policies/%2F/{POISON}"), &policy).0, 400);
-    broker.log_with(&["planted in the declaration", "is undone"]);
+    broker.log_with(&["planted in the declaration", "was rolled back"]);
     assert_eq!(api.get(&format!("/queues/%2F/{POISON}")).0, 404);
     assert_eq!(api.get("/policies").1, json!([]));
     ch.exchange_declare("later", "x-delayed-message").passive().ok();
@@ -138,7 +138,7 @@ fn a_queue_whose_replay_panics_can_be_exported_and_keeps_its_log() {
     let ch = conn.channel(1);
     assert_eq!(export(&broker, ch), ["1", POISON, "3"]);
     ch.fill_log();
-    broker.log_with(&["the log cannot be shortened"]);
+    broker.log_with(&["the write-ahead log cannot be truncated"]);
 
     restart_with_bug_in("nothing", &mut broker);
     assert_eq!(broker.connect().channel(1).pull_all("q"), ["1", POISON, "3"]);

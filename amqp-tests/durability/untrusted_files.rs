@@ -32,7 +32,7 @@ fn a_restore_stays_in_its_vhost_and_a_dry_run_lists_the_access_that_it_gives() {
     }
     for options in [&["--vhost", "tenant", "--dry-run"][..], &["--vhost", "tenant"]] {
         let output = file.run("restore", node, options);
-        assert!(output.code == 6 && output.err.contains("leads to vhost '/'"), "{}", output.err);
+        assert!(output.code == 6 && output.err.contains("connects to vhost '/'"), "{}", output.err);
     }
     let status = |name: &str| api.get(&format!("/parameters/shovel/tenant/{name}")).0;
     assert_eq!([status("inside"), status("outside")], [200, 404]);

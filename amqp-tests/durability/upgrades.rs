@@ -139,7 +139,7 @@ fn an_upgrade_is_finalized_after_the_configured_time() {
     let newest = format!("cluster version {}", next_version());
     let pending =
         format!("cluster version {} (all nodes support {}", fixtures::newest_version(), next_version());
-    assert!(status(&broker).contains(&format!("{pending}, in use within 60 min)")));
+    assert!(status(&broker).contains(&format!("{pending}, which takes effect within 60 min)")));
     for (after_s, expected) in [(0, format!("{pending}: run `warren cluster")), (2, format!("{newest}\n"))] {
         assert!(!format_file(&broker).contains(&newest));
         broker.rewrite_config(&format!("[node]\nfinalize_upgrade_after_s = {after_s}\n"));
@@ -163,7 +163,7 @@ fn data_of_a_later_release_is_refused_and_unchanged() {
 #[test]
 fn data_of_an_older_development_build_is_refused_and_unchanged() {
     for format in ["warren data format 2\n", "warren cluster version 2 of release 0.1.0\n"] {
-        check_refusal(format, "a development build with other formats has written the data");
+        check_refusal(format, "the data was written by a development build with different formats");
     }
 }
 

@@ -134,7 +134,7 @@ fn one_warning_lists_the_ignored_settings_and_one_names_each_missing_plugin() {
         assert!(warning.contains(name), "{name} is not in {warning}");
     }
     assert!(!warning.contains("listeners") && !warning.contains("crumbs"), "{warning}");
-    let plugins = container.lines_with("this plugin");
+    let plugins = container.lines_with("this RabbitMQ plugin");
     assert!(
         plugins.len() == 2 && plugins[0].contains("rabbitmq_stream") && plugins[1].contains("rabbitmq_top")
     );
@@ -165,8 +165,16 @@ fn the_tools_answer_puppet_and_scripts_that_read_json() {
         let output = output_of(container.command("rabbitmqctl").args(["eval", &check]), "").expect_success();
         assert_eq!(output.out.contains("refused"), is_refused, "{}", output.out);
     }
-    let passed = container.run("rabbitmq-queues check_if_node_is_quorum_critical --formatter json");
-    assert_eq!(passed.expect_success().json()["result"], "ok");
+    let mirroring = "check_if_cluster_has_classic_queue_mirroring_policy";
+    let initial_sync = "check_if_new_quorum_queue_replicas_have_finished_initial_sync";
+    let leaders = "check_for_quorum_queues_without_an_elected_leader --across-all-vhosts";
+    for check in ["check_if_node_is_quorum_critical", leaders, initial_sync, mirroring] {
+        let passed = container.run(&format!("rabbitmq-queues {check} --formatter json"));
+        assert_eq!(passed.expect_success().json()["result"], "ok");
+    }
+    container.run(r#"rabbitmqctl set_policy mirrored . {"ha-mode":"all"}"#).expect_success();
+    let failed = container.run(&format!("rabbitmq-queues {mirroring}"));
+    assert!(failed.code == 69 && failed.err.contains("'mirrored' in vhost '/'"), "{}", failed.err);
     let failed = container.run("rabbitmq-diagnostics check_port_listener 1 --formatter json");
     let report: serde_json::Value = serde_json::from_str(&failed.err).expect("JSON");
     assert_eq!((failed.code, &report["result"]), (69, &"error".into()));
@@ -310,12 +318,27 @@ fn the_older_files_name_the_definitions_and_the_place_of_the_data() {
 }
 
 #[test]
+fn a_restart_keeps_a_changed_policy_while_unchanged_definitions_are_skipped() {
+    let mut container = Container::new();
+    let file = container.path("defs.json").display().to_string();
+    container.put(CONF, &format!("load_definitions = {file}\ndefinitions.skip_if_unchanged = true\n"));
+    for (in_file, expected) in [(1, 1), (1, 9), (2, 2)] {
+        let policy = serde_json::json!({"vhost": "/", "name": "p", "pattern": ".", "definition": {"max-length": in_file}});
+        container.put("defs.json", &format!(r#"{{"policies": [{policy}]}}"#));
+        container.start();
+        assert_eq!(container.http().get("/policies/%2F/p").1["definition"]["max-length"], expected);
+        container.run(r#"rabbitmqctl set_policy p . {"max-length":9}"#).expect_success();
+        container.kill();
+    }
+}
+
+#[test]
 fn a_mistake_in_the_files_does_not_create_guest() {
     let mut container = Container::new();
     let file = container.path("defs.json");
     container.put(CONF, &format!("load_definitions = {}\n", file.display()));
     std::fs::create_dir(&file).unwrap();
-    assert!(container.refusal().contains("empty folder"));
+    assert!(container.refusal().contains("empty directory"));
     std::fs::remove_dir(&file).unwrap();
 
     container.put("defs.json", r#"{"users": [{"name": "ann", "password_hash": "${HASH}", "tags": ""}]}"#);
@@ -326,7 +349,7 @@ fn a_mistake_in_the_files_does_not_create_guest() {
                 .unwrap();
         };
         set_mode(&container, 0o700);
-        assert!(container.refusal().contains("Let the user 999 enter"));
+        assert!(container.refusal().contains("Give the user 999 access"));
         set_mode(&container, 0o755);
     } else {
         crate::support::skip::skip("a part of this test needs root");

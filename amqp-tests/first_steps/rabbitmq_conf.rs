@@ -116,6 +116,7 @@ fn errors_name_the_key_of_rabbitmq_and_its_line() {
         ("disk_free_limit.absolute = 2 parsecs", ["disk_free_limit.absolute (", "must be a size"]),
         ("loopback_users.guest = no", ["loopback_users.guest (", "true or false"]),
         ("default_pass = $(WARREN_TEST_NOT_SET)", ["default_pass (", "WARREN_TEST_NOT_SET is not set"]),
+        ("raft.wal_data_dir = /x", ["raft.wal_data_dir (", "WARREN_NODE__DATA_DIR"]),
         ("heartbeat 5", ["line 1", "expected KEY = VALUE"]),
         ("[{rabbit,\n []].", ["line 2", "expected a comma or }"]),
         ("cluster_formation.peer_discovery_backend = dns", ["peer_discovery_backend (", "clusters.md"]),

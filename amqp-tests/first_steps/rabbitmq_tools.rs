@@ -26,7 +26,7 @@ fn a_script_starts_a_server_in_the_background_stops_it_and_starts_the_next() {
         "rabbitmq-server -detached --hostname mq; rabbitmqctl await_startup; rabbitmqctl add_user ann pw; rabbitmqctl stop
                   rabbitmq-server -detached; rabbitmqctl await_startup; rabbitmqctl authenticate_user ann pw";
     output_of(container.shell().args(["-ec", script]), "").expect_success();
-    assert!(container.run("rabbitmq-server -detached").expect_success().err.contains("runs already"));
+    assert!(container.run("rabbitmq-server -detached").expect_success().err.contains("already running"));
     let second =
         output_of(container.command("rabbitmq-server").arg("-detached").env("RABBITMQ_NODENAME", "hare"), "");
     assert!(second.code != 0 && second.err.contains("for a second node"), "{}", second.err);
@@ -180,7 +180,7 @@ fn only_plugins_that_are_built_in_can_be_enabled() {
             .run("rabbitmq-plugins disable rabbitmq_prometheus")
             .expect_success()
             .err
-            .contains("stays on")
+            .contains("stay enabled")
     );
     assert_eq!(enabled(), "rabbitmq_management\nrabbitmq_shovel\n");
     assert_eq!(container.run("rabbitmq-plugins is_enabled rabbitmq_stomp").code, 69);

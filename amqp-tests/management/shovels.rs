@@ -66,7 +66,7 @@ fn a_shovel_has_the_permissions_of_its_creator() {
     assert_eq!(put(&ann, "src-queue", "ann").status, 204);
     await_text(&http, STATUS, "state", "running");
     http.delete("/users/ann");
-    await_text(&http, STATUS, "reason", "user 'ann' has set this URI and was deleted");
+    await_text(&http, STATUS, "reason", "user 'ann', who set this URI, has been deleted");
     assert_eq!([http.delete(STATUS).status, http.get(PARAMETER).status], [204, 404]);
 }
 
@@ -88,7 +88,7 @@ fn passwords_are_never_shown_but_survive_an_update() {
     assert_eq!(http.post("/definitions", http.get("/definitions").body.to_string()).status, 204);
     parameter["value"]["dest-queue"] = json!("new");
     let of_another = http.user("eve", "policymaker").put(PARAMETER, parameter.to_string());
-    assert!(of_another.reason().contains("password of another user"), "{of_another:?}");
+    assert!(of_another.reason().contains("password that another user set"), "{of_another:?}");
     assert_eq!(http.put(PARAMETER, parameter.to_string()).status, 204);
     await_text(&http, "/queues/%2F/new", "name", "new");
     assert!(put(&http, "dest-uri", "amqp://ann:****@elsewhere").reason().contains("hidden password"));

@@ -217,7 +217,11 @@ fn a_policy_that_hides_slow_ones_cannot_be_deleted_before_them() {
     channel.sync();
     for refused in [http.delete("/policies/%2F/first"), put("first", "^b", 1)] {
         assert_eq!(refused.status, 400);
-        assert!(refused.reason().contains("the policies after 'first' take more"), "{}", refused.reason());
+        assert!(
+            refused.reason().contains("policy 'first' against the remaining policies"),
+            "{}",
+            refused.reason()
+        );
     }
     assert_eq!(put("first", "^aa", 1).status, 204);
     assert_eq!(http.delete("/policies/%2F/slow").status, 204);

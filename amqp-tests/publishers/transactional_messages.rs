@@ -265,7 +265,7 @@ fn a_missing_check_queue_is_reported() {
     ch.queue_delete("checks").ok();
     acked(ch, prepare(ch, "a", "a"));
     assert_eq!(ch.pull_soon("events").routing_key, "transaction.check_queue.missing");
-    broker.log_with(&["transaction checks are lost"]);
+    broker.log_with(&["transaction checks are dropped"]);
     assert_eq!(api.get(TRANSACTIONS).1["messages"][0]["checks"], 1);
     assert_eq!(statistics(&api)["check_queue_exists"], false);
     ch.queue_declare("checks").ok();

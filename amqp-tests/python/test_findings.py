@@ -204,16 +204,16 @@ def stage_incidents(stage):
 
     return {
         ("stuck_consumer", "jobs"): ("'billing-7'", advised),
-        ("redelivery_loop", "images"): ("was returned", advised),
+        ("redelivery_loop", "images"): ("was requeued", advised),
         ("no_consumers", "orphans"): ("3 messages", lambda _: stage.consume("adopts", "orphans")),
         ("refused_request", "guest"): ("inequivalent arg 'durable'", lambda _: stage.stopped.add("redeclares")),
         ("ignored_delay", "guest"): ("sets x-delay", lambda _: stage.stopped.add("delays")),
         ("rejected_messages", "imports"): ("reject 100 %", lambda it: stage.stopped.add("feeds imports") or advised(it)),
         ("unconsumed_messages", "bursts"): ("dropped by the length limit", lambda _: stage.stopped.add("sends bursts")),
-        ("growing_backlog", "reports"): ("reaches its length limit", add_consumers),
+        ("growing_backlog", "reports"): ("will reach its length limit", add_consumers),
         ("unroutable", "orders"): ("'order.refund.*' to queue 'refunds' nearly matches", advised),
         ("dead_end", "payments"): ("Did you mean 'orders'?", lambda finding: declare_and_bind(finding, "ordrs")),
-        ("dead_end", "notices"): ("Dropped lately", lambda _: stage.stopped.add("expires") or run("warren delete queue notices")),
+        ("dead_end", "notices"): ("recently dropped", lambda _: stage.stopped.add("expires") or run("warren delete queue notices")),
         ("unconsumed_messages", "quotes"): ("expire before a consumer", lambda _: stage.consume("fast trader", "quotes")),
         ("dead_end", "events"): ("does not exist", lambda finding: declare_and_bind(finding, "rest")),
         ("undeliverable", "mails"): ("too often", repair_and_retry),
@@ -224,7 +224,7 @@ def stage_incidents(stage):
         ("stalled_group", "accounts"): ("Group 'accounts'", lambda _: run("warren delete queue accounts")),
         ("stream_overrun", "history"): ("consumer 'audit'", lambda _: run("warren offsets delete history audit")),
         ("ineffective_setting", "sessions"): ("Did you mean 'x-message-ttl'?", lambda _: run("warren delete queue sessions")),
-        ("ineffective_setting", "federate"): ("names no upstream", lambda _: run("warren delete policy federate")),
+        ("ineffective_setting", "federate"): ("matches no upstream", lambda _: run("warren delete policy federate")),
         ("connection_per_message", "guest"): ("'webshop'", lambda _: stage.stopped.add("connects")),
         ("declaration_per_message", "guest"): ("'declares'", lambda _: stage.stopped.add("declares")),
     }

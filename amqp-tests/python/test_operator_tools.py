@@ -141,7 +141,7 @@ def test_a_poison_message_is_counted_and_moved_while_it_is_delivered(brokers, ch
     assert "1 of 1" in brokers.run(f"warren move {queue} {parked} --id {shown['id']}")
     channel.basic_nack(held.delivery_tag)
     assert next(deliveries)[2] == b"good"
-    assert "consumers are working on them" in brokers.run(f"warren move {queue} {parked}")
+    assert "delivered, but not yet acknowledged" in brokers.run(f"warren move {queue} {parked}")
     assert [channel.basic_get(parked)[2], channel.basic_get(parked)[2]] == [b"poison", None]
 
 
@@ -174,7 +174,7 @@ def test_a_policy_says_what_it_matches_and_what_is_lost(brokers):
     fair = """warren set policy fair '^work$' '{"tenant-header": "customer"}' -V p"""
     assert "replaces 'safety', so these settings are lost: dead-letter-exchange, max-length" in brokers.run(f"{fair} --dry-run")
     assert brokers.api("queues/p/work")["policy"] == "safety"
-    assert "'safety' comes first" in brokers.run(f"{fair} --priority -1")
+    assert "'safety' takes precedence" in brokers.run(f"{fair} --priority -1")
     assert "does not support 'delivery-limit'" in brokers.run("""warren set policy limit work '{"delivery-limit": 3}' -V p""")
     assert "did you mean 'max-length'?" in brokers.run("""warren set policy typo work '{"max-lenght": 3}' -V p""", code=2)
     assert "Did you mean 'x-max-length'?" in brokers.run("warren declare queue typo -a x-max-lenght=3 -V p")

@@ -147,7 +147,7 @@ fn the_sockets_of_links_leave_room_for_clients() {
     let clients: Vec<_> = (0..9).map(|_| here.connect()).collect();
     drop(clients);
     api.put("/vhost-limits/%2F/max-connections", &json!({"value": 5}));
-    await_error("links of vhost '/' have 5 sockets");
+    await_error("links of vhost '/' already use 5 sockets");
 }
 
 #[test]

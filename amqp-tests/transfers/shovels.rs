@@ -328,7 +328,7 @@ fn a_message_that_is_unroutable_or_comes_back_stays_in_the_source() {
     let Some(broker) = Broker::own() else { return };
     fill(&broker, "from", 0..1);
     shovel(&broker, &json!({"dest-queue": null, "dest-exchange": "amq.fanout"}));
-    assert!(await_status(&broker, "refused", 1)["reason"].to_string().contains("no queue is bound"));
+    assert!(await_status(&broker, "refused", 1)["reason"].to_string().contains("routes them to no queue"));
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_bind("from", "amq.fanout", "").ok();
@@ -351,7 +351,7 @@ fn a_shovel_that_would_close_a_circle_of_queues_is_refused() {
     assert_eq!([put("one", "a", "b", "never").0, put("two", "b", "c", "never").0], [201, 201]);
     for (from, to) in [("a", "a"), ("b", "a"), ("c", "a")] {
         let (status, body) = put("three", from, to, "never");
-        assert!(status == 400 && body.to_string().contains("in a circle"), "{from} to {to}: {body}");
+        assert!(status == 400 && body.to_string().contains("in an endless loop"), "{from} to {to}: {body}");
     }
     assert_eq!([put("three", "d", "d", "queue-length").0, put("one", "b", "a", "never").0], [201, 204]);
 }

@@ -161,7 +161,7 @@ def test_a_failed_refresh_keeps_the_focus(screen):
     screen.open("definitions")
     screen.run("document.getElementById('definitions-file').focus()")
     screen.run("window.fetched = window.fetch; window.fetch = () => Promise.reject(new TypeError('cut off by a test'))")
-    screen.wait_for("Refresh failed: the broker does not respond")
+    screen.wait_for("Refresh failed: the broker is not responding")
     assert screen.run("return document.activeElement.id") == "definitions-file"
     screen.run("window.fetch = window.fetched")
     screen.wait_without("Refresh failed")

@@ -90,7 +90,7 @@ def test_a_policy_is_added_changed_and_deleted(screen, api, unique, shared_queue
     screen.pair("Add a key", "max-length", "77")
     screen.click("Add", "//dialog")
     screen.closed()
-    screen.wait_for(f"It applies to queue {shared_queue}.")
+    screen.wait_for(f"The policy applies to queue {shared_queue}.")
     screen.row(name)
     screen.until(lambda: api("GET", "queues", "/", shared_queue).get("policy") == name, "the policy to apply")
     screen.click(f"Change {name}")
@@ -124,7 +124,7 @@ def test_a_policy_that_removes_settings_needs_a_confirmation(vhost, screen, api)
     screen.click("Add", "//dialog")
     screen.click("Save anyway")
     screen.closed()
-    screen.wait_for("It applies to queue work.")
+    screen.wait_for("The policy applies to queue work.")
     assert api("GET", "policies", vhost, "limit")["priority"] == 5
 
 

@@ -150,4 +150,4 @@ def test_clients_are_shown_and_found_by_their_name(screen, unique, queue):
             screen.open(*segments, query=query)
             screen.row(f"{name} (1)")
             screen.until(lambda: screen.texts("td[data-label=Unacked]") == ["3"], "the unacknowledged messages")
-            assert screen.texts("td[data-label=Oldest]")[0].endswith("s")
+            assert screen.texts("td[data-label='Oldest unacked']")[0].endswith("s")

@@ -90,10 +90,10 @@ def test_the_forecast_uses_the_limit_that_is_reached_first(fresh):
     stream = {"messages": 2, "stream_bytes": 1024, "message_stats": {"publish_details": {"rate": 2}}}
     forecast = lambda **fields: call(fresh, "parts/stream.js", f"m.forecast({stream | fields})")
     limits = {"x-max-age": "1h", "x-max-length-bytes": 600 * 1024}
-    assert "grows by 84.4 MiB a day" in forecast()
+    assert "will grow by 84.4 MiB a day" in forecast()
     assert "10 min of messages in 600 KiB" in forecast(arguments=limits)
     assert "60 s of messages in 60 KiB" in forecast(arguments=limits, effective_policy_definition={"max-age": "1m"})
-    assert forecast(message_stats={}) == "No messages arrive at the moment"
+    assert forecast(message_stats={}) == "No messages are arriving at the moment"
 
 
 def test_offsets_are_added_changed_and_deleted(channel, vhost, screen):
@@ -122,7 +122,7 @@ def test_missed_messages_are_reported(channel, vhost, screen, api):
     for _ in range(10):
         publish(channel, "x" * 300_000)
     screen.open("queues", vhost, "q", query="?tab=offsets")
-    wait_for_row(screen, "slow misses messages")
+    wait_for_row(screen, "slow missed messages")
     channel.basic_consume("q", print, arguments={"x-stream-consumer-name": "slow"})
     screen.wait_for("Named consumers have missed")
 
@@ -277,7 +277,7 @@ def test_blocked_groups_are_listed(channel, vhost, screen):
     assert not {"Offsets", "Tenants", "Producers"} & set(screen.texts("[role=tab]"))
     check_layout(screen)
     stalled = "JSON.stringify(m.featureWarnings({message_groups: {stalled: true, stalled_by: 'big'}}))"
-    assert "Group big has most" in call(screen, "parts/queue_features.js", stalled)
+    assert "Group big has the most parked messages" in call(screen, "parts/queue_features.js", stalled)
 
 
 def test_tenants_are_listed_and_browsed(channel, vhost, screen):

@@ -69,7 +69,7 @@ def test_the_menu_depends_on_the_tags_of_the_user(screen, api, unique):
         pages = [link.text.split("\n")[0] for link in screen.all("nav.side a")]
         assert {"Queues", "Policies"} <= set(pages) and not {"Users", "Cluster", "Definitions"} & set(pages)
         screen.run("location.hash = '#/users'")
-        screen.wait_for("This page requires the tag administrator")
+        screen.wait_for("This page requires the user tag “administrator”")
         screen.open("queues")
         assert "Refresh failed" not in screen.text()
     finally:

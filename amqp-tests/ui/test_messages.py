@@ -210,4 +210,4 @@ def test_of_the_messages_in_delivery_only_a_poison_message_is_deleted(screen, ap
     start_job(screen, "Delete")
     screen.until(lambda: screen.texts("#browse .preview") == ["healthy"])
     start_job(screen, "Delete")
-    screen.wait_for("0 messages deleted, 1 left because a consumer has it")
+    screen.wait_for("0 messages deleted, 1 skipped because a consumer holds it")

@@ -107,7 +107,7 @@ def test_requests_time_out(fresh):
             [window.fetch, AbortSignal.timeout] = [fetched, timeout];
         }
     })()"""
-    assert call(fresh, "core/api.js", script) == ["the broker does not respond", "left", 20000]
+    assert call(fresh, "core/api.js", script) == ["the broker is not responding", "left", 20000]
 
 
 def test_names_that_are_path_steps_are_rejected(fresh):

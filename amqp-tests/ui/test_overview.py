@@ -93,9 +93,9 @@ def test_dark_and_light_follow_the_system_and_the_switch(screen):
     screen.colours("dark")
     dark = background(screen)
     assert dark != light
-    screen.click("Colours: system setting")
+    screen.click("Theme: system setting")
     assert background(screen) == light, "the setting overrides the system"
-    screen.click("Colours: light")
+    screen.click("Theme: light")
     assert background(screen) == dark
     screen.colours("light")
     assert background(screen) == dark

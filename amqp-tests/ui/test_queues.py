@@ -45,12 +45,12 @@ def test_arguments_are_changed_after_a_preview(screen, api, queue):
     screen.wait_for("This change discards 1 message at once")
     screen.click("Change and accept the loss")
     screen.closed()
-    screen.wait_for("Previous arguments, still accepted")
+    screen.wait_for("Previous arguments (still accepted)")
     assert screen.shown("//dt[.='Arguments']/following-sibling::dd[1]", "the arguments").text == "x-max-length: 0"
     assert api("GET", "queues", "/", queue)["arguments"]["x-max-length"] == 0
     screen.click("Stop accepting")
     screen.click("Stop accepting", "//dialog")
-    screen.wait_without("Previous arguments, still accepted")
+    screen.wait_without("Previous arguments (still accepted)")
 
 
 def test_required_fields_are_checked_before_the_request(screen):

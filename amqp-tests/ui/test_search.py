@@ -98,9 +98,30 @@ def test_a_traced_message_has_a_timeline(screen, api, vhost):
         "Stored in mail.eu",
         "Delivered from mail.eu",
     ]
-    screen.click("Stop tracing with trace-mail.eu")
+    screen.click("Stop tracing with policy trace-mail.eu")
     screen.click("Stop tracing", "//dialog")
     screen.until(lambda: api("GET", "policies", vhost) == [], "the policy to go")
+
+
+def test_tracing_is_not_confused_by_a_policy_with_its_name_or_a_stray_message(screen, api, vhost):
+    api("PUT", "queues", vhost, "mail", body={"durable": True})
+    api("POST", "bindings", vhost, "e", "amq.direct", "q", "mail", body={"routing_key": "new"})
+    api("PUT", "policies", vhost, "trace-mail", body={"pattern": "^other$", "definition": {"max-length": 5}})
+    [before] = api("GET", "policies", vhost)
+    screen.open("find", query=f"?vhost={vhost}")
+    screen.click("Trace a queue")
+    screen.fill("Queue", "mail")
+    screen.click("Start tracing")
+    screen.wait_for("The policy trace-mail-2 traces ^mail$")
+    assert before in api("GET", "policies", vhost)
+    for exchange, key in (("amq.direct", "new"), ("amq.default", "warren.trace")):
+        message = {"routing_key": key, "payload": 'x "message_id":"m"', "payload_encoding": "string"}
+        api("POST", "exchanges", vhost, exchange, "publish", body=message | {"properties": {"message_id": "m"}})
+    screen.until(lambda: len(api("GET", "queues", vhost, "warren.trace", "messages")["messages"]) == 2, "both messages")
+    screen.fill("ID of the message", "m")
+    screen.click("Find")
+    screen.one(".timeline")
+    assert screen.texts(".timeline li > :first-child") == ["Stored in mail, published to amq.direct with the routing key new"]
 
 
 def test_tracing_keeps_the_other_keys_of_the_policy_of_a_queue(screen, api, vhost):
@@ -113,7 +134,7 @@ def test_tracing_keeps_the_other_keys_of_the_policy_of_a_queue(screen, api, vhos
     screen.click("Start tracing")
     screen.closed()
     assert api("GET", "policies", vhost) == [before | {"definition": {"max-length": 5, "trace": True}}]
-    screen.click("Stop tracing with short")
+    screen.click("Stop tracing with policy short")
     screen.click("Stop tracing", "//dialog")
     screen.closed()
     assert api("GET", "policies", vhost) == [before]

@@ -85,7 +85,7 @@ groups:
         expr: increase(warren_undeliverable_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.instance }} could not place confirmed messages
+          summary: Node {{ $labels.instance }} could not route or deliver confirmed messages
           description: Run `warren undeliverable list`. The log names each source, the reason and the remedy.
 
       - alert: WarrenUndeliverableMessagesDropped
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.instance }} has dropped undeliverable messages
-          description: They were transient, keeping is turned off, or the limits in [undeliverable] are reached.
+          description: The messages were transient, or the settings in [undeliverable] did not allow the broker to keep them.
 
   - name: warren-messages
     rules:

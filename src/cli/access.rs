@@ -26,7 +26,7 @@ const PACKAGED_CONFIG: &str = "/etc/warren/warren.toml";
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Node and output")]
 pub(crate) struct Access {
-    /// Address and login that `warren context add` has stored [env: WARREN_CONTEXT]
+    /// Use the address and credentials stored with `warren context add` [env: WARREN_CONTEXT]
     #[arg(long = "context", global = true, value_name = "NAME", conflicts_with_all = ["data_dir", "config_file"])]
     context_name: Option<String>,
     /// HTTP address of the node [env: WARREN_NODE] [default: the installed node, or http://127.0.0.1:15672]
@@ -35,22 +35,23 @@ pub(crate) struct Access {
     /// Data directory of a node on this machine; replaces --node and needs no login
     #[arg(long, global = true, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Like --data-dir, with the directory that this configuration file names
+    /// Like --data-dir, but reads the data directory from this configuration file
     #[arg(long = "config", global = true, value_name = "FILE")]
     config_file: Option<PathBuf>,
     /// User name [env: WARREN_USER] [default: guest]
     #[arg(long = "user", short = 'u', global = true, value_name = "NAME")]
     as_user: Option<String>,
-    /// Password; safer in the environment or the file [env: WARREN_PASSWORD] [default: guest]
+    /// Password; the environment variable or a context is safer [env: WARREN_PASSWORD] [default: guest]
     #[arg(long = "password", short = 'p', global = true, value_name = "PASSWORD")]
     as_password: Option<String>,
     /// OAuth 2.0 token, used instead of user and password [env: WARREN_TOKEN]
     #[arg(long = "token", global = true, value_name = "TOKEN")]
     as_token: Option<String>,
-    /// Send the password or token of the environment or the file although it is stored for another address
+    /// Send the password or token from the environment, a context or cli.toml even if it was stored for a
+    /// different address
     #[arg(long, global = true)]
     send_stored_login: bool,
-    /// PEM file with the certificate authority of an https:// node; replaces the public authorities [env: WARREN_CA_CERT]
+    /// PEM file with the CA certificate of an https:// node; used instead of the public CAs [env: WARREN_CA_CERT]
     #[arg(long = "ca-cert", global = true, value_name = "FILE")]
     ca_cert_file: Option<String>,
     /// Output format
@@ -64,7 +65,7 @@ pub(crate) struct Access {
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people; tables fit the terminal
+    /// Human-readable text; tables are fitted to the terminal
     Text,
     /// JSON
     Json,

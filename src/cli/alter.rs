@@ -11,7 +11,8 @@ use super::output::{cell_text, items, print_json, print_line, print_rows};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AlteredObject {
-    /// Sets and removes arguments of a queue; it keeps its messages and consumers, and still accepts its previous arguments
+    /// Sets and removes arguments of a queue; the queue keeps its messages and consumers, and still accepts
+    /// declarations with its previous arguments
     Queue(AlterQueue),
 }
 
@@ -74,7 +75,7 @@ pub(crate) fn run(VhostCommand { command, scope }: VhostCommand<AlteredObject>) 
         && !changes.is_empty()
     {
         print_line(&format!(
-            "At once: {} expired, {dropped} dropped by a length limit.",
+            "Immediate effect: {} expired, {dropped} dropped by a length limit.",
             count(expired, "message")
         ));
     }

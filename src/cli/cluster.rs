@@ -41,17 +41,17 @@ enum ClusterCommand {
         #[arg(long, value_name = "NUMBER", default_value_t = 1)]
         nodes: usize,
     },
-    /// Adds the node of --config to a cluster before its first start
+    /// Adds the node configured by --config to a cluster; run it before the node's first start
     Join {
-        /// Cluster port of a member [default: cluster.seeds]
+        /// Cluster address (host:port) of an existing member [default: cluster.seeds]
         #[arg(value_name = "HOST:PORT")]
         seed: Option<String>,
     },
     /// Moves all replicas of a node to other nodes and removes it from the cluster
     Leave {
-        /// Name or number [default: the connected node]
+        /// Name or number of the node [default: the connected node]
         node: Option<String>,
-        /// Leave even if queues are deleted whose only replica is on this node
+        /// Leave even if this deletes queues whose only replica is on the node
         #[arg(long)]
         force: bool,
         /// Do not wait until the node has left
@@ -60,21 +60,22 @@ enum ClusterCommand {
     },
     /// Removes a permanently lost node from the cluster
     Forget {
-        /// Name or number
+        /// Name or number of the node
         node: String,
-        /// Forget it even if a group loses its majority for good; the queues of that group stay unavailable
+        /// Remove the node even if a Raft group permanently loses its majority; the queues of that group stay
+        /// unavailable
         #[arg(long)]
         force: bool,
     },
-    /// Lets the connected node continue alone after most nodes were lost for good
+    /// Lets the connected node continue alone after a majority of the nodes is permanently lost
     ///
     /// Everything that this node did not receive is lost: messages that only the other nodes have confirmed,
-    /// and queues without a replica on this node. Refused while another node of the cluster is up. The
+    /// and queues without a replica on this node. The command is refused while another node of the cluster is up. The
     /// other nodes can join again with empty data directories, but must never start with their old data.
     ContinueAlone,
-    /// Transfers the leadership of a group to another member
+    /// Transfers the leadership of a Raft group to another member
     Transfer {
-        /// Number of the group
+        /// Number of the Raft group
         group: u16,
         /// Name or number of the new leader
         node: String,
@@ -83,13 +84,14 @@ enum ClusterCommand {
     Rebalance,
     /// Switches to the formats of the new release after all nodes were upgraded
     ///
-    /// Enables its new features. Afterwards no node can return to the previous release. Also for a single node.
+    /// This enables the features of the new release. Afterwards no node can be downgraded to the previous
+    /// release. The command also works on a standalone node.
     FinalizeUpgrade,
     /// Moves the leaders and clients of a node to other nodes until it restarts
     Drain {
-        /// Name or number [default: the connected node]
+        /// Name or number of the node [default: the connected node]
         node: Option<String>,
-        /// Allow the node to serve clients and lead groups again
+        /// End the drain, so that the node serves clients and leads Raft groups again
         #[arg(long)]
         end: bool,
     },
@@ -121,7 +123,7 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
             leave(&access.client()?, node.as_deref(), force, no_wait)?
         }
         ClusterCommand::Forget { node, force } => {
-            access.confirm(&format!("remove {node} from the cluster permanently"))?;
+            access.confirm(&format!("remove {node} from the cluster, and delete its unreplicated queues"))?;
             send("forget", json!({"node": node, "force": force}))?
         }
         ClusterCommand::ContinueAlone => {
@@ -164,7 +166,11 @@ fn unfinished_work(status: &ClusterStatus) -> Option<String> {
         Some("replicas are still being moved".to_owned())
     } else {
         let drained = status.nodes.iter().find(|node| node.is_draining && !node.is_leaving)?;
-        Some(format!("{} is drained and serves no clients: restart it, or end its drain", drained.name))
+        Some(format!(
+            "node '{}' is drained and serves no clients: restart it, or run `warren cluster drain \
+                      --end` for it",
+            drained.name
+        ))
     }
 }
 

@@ -6,8 +6,8 @@ use super::access::Output;
 use super::output::text_table;
 use super::terminal::Line;
 
-const NODE_COLUMNS: [&str; 9] =
-    ["node", "name", "state", "leaders", "replicas", "zone", "address", "client address", "version"];
+const NODE_COLUMNS: [&str; 8] =
+    ["node", "state", "leaders", "replicas", "zone", "address", "client address", "version"];
 const GROUP_COLUMNS: [&str; 7] =
     ["group", "leader", "queues", "in sync", "lag entries", "lag bytes", "members"];
 const QUEUE_COLUMNS: [&str; 7] = ["vhost", "queue", "group", "leader", "in sync", "lag entries", "members"];
@@ -33,7 +33,8 @@ pub(crate) fn status_lines(status: &ClusterStatus, output: Output, width: Option
         }
         for node in status.nodes.iter().filter(|node| node.is_up && node.has_slow_disk) {
             lines.push(format!(
-                "the disk of {} needs {} ms for a write or sync, much longer than the others: check or replace it",
+                "the disk of node '{}' takes {} ms per write or sync, much longer than on the other nodes: \
+                 check or replace it",
                 node.name, node.disk_delay_ms
             ));
         }
@@ -72,7 +73,10 @@ fn version_line(status: &ClusterStatus) -> String {
     match (status.next_version(), status.finalize_in_s()) {
         (Ok(None), _) => line,
         (Ok(Some(next)), Some(seconds)) => {
-            format!("{line} (all nodes support {next}, in use within {} min)", seconds.div_ceil(60).max(1))
+            format!(
+                "{line} (all nodes support {next}, which takes effect within {} min)",
+                seconds.div_ceil(60).max(1)
+            )
         }
         (Ok(Some(next)), None) => {
             format!("{line} (all nodes support {next}: run `warren cluster finalize-upgrade`)")
@@ -92,7 +96,6 @@ fn node_row(node: &NodeStatus, is_leaderless: bool) -> Vec<String> {
         _ => "up",
     };
     vec![
-        node.node.to_string(),
         node.name.clone(),
         state.to_owned(),
         node.leaders.to_string(),
@@ -193,10 +196,10 @@ mod tests {
 cluster 00000000000000aa: 2 of 3 nodes up
 cluster version 1
 
-node  name   state  leaders  replicas  zone  address          client address  version
-1     node1  up     1        2         -     127.0.0.1:25682  127.0.0.1:5672  0.1.0
-2     node2  up     1        2         -     127.0.0.1:25683  127.0.0.1:5673  0.1.0
-3     node3  down   0        2         -     127.0.0.1:25684  127.0.0.1:5674  -
+node   state  leaders  replicas  zone  address          client address  version
+node1  up     1        2         -     127.0.0.1:25682  127.0.0.1:5672  0.1.0
+node2  up     1        2         -     127.0.0.1:25683  127.0.0.1:5673  0.1.0
+node3  down   0        2         -     127.0.0.1:25684  127.0.0.1:5674  -
 
 group         leader  queues  in sync  lag entries  lag bytes  members
 0 (metadata)  none    -       -        -            -          -
@@ -206,7 +209,7 @@ vhost  queue   group  leader  in sync  lag entries  members
 /      orders  1      node2   2 of 3   12           node1, node2, node3 (new)";
         assert_eq!(status_text(&status(), Output::Text, None), expected);
         let tsv = status_text(&status(), Output::Tsv, None);
-        assert!(tsv.starts_with("node\tname\tstate\t") && tsv.contains("\n1\tnode1\tup\t1\t2\t"), "{tsv}");
+        assert!(tsv.starts_with("node\tstate\t") && tsv.contains("\nnode1\tup\t1\t2\t"), "{tsv}");
     }
 
     #[test]
@@ -222,10 +225,10 @@ cluster 00000000000000aa: 1 of 3 nodes up
 no majority: replicated queues are unavailable until more nodes are up, their data is still on disk
 cluster version 1
 
-node  name   state  leaders  replicas  zone  address          client address  version
-1     node1  up     0        -         -     127.0.0.1:25682  127.0.0.1:5672  0.1.0
-2     node2  down   0        -         -     127.0.0.1:25683  127.0.0.1:5673  0.1.0
-3     node3  down   0        -         -     127.0.0.1:25684  127.0.0.1:5674  -
+node   state  leaders  replicas  zone  address          client address  version
+node1  up     0        -         -     127.0.0.1:25682  127.0.0.1:5672  0.1.0
+node2  down   0        -         -     127.0.0.1:25683  127.0.0.1:5673  0.1.0
+node3  down   0        -         -     127.0.0.1:25684  127.0.0.1:5674  -
 
 group         leader  queues  in sync  lag entries  lag bytes  members
 0 (metadata)  none    -       -        -            -          -";

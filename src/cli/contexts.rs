@@ -31,7 +31,7 @@ pub(crate) struct Context {
     /// OAuth 2.0 token, used instead of user and password
     #[arg(long)]
     pub(super) token: Option<String>,
-    /// PEM file with the certificate authority of an https:// node
+    /// PEM file with the CA certificate of an https:// node
     #[arg(long, value_name = "FILE")]
     pub(super) ca_cert: Option<String>,
 }
@@ -53,7 +53,7 @@ pub(crate) enum ContextCommand {
         #[arg(long, short, value_enum, default_value = "text")]
         output: Output,
     },
-    /// Makes a context the one of all later commands; without a name, they use none
+    /// Selects the default context for later commands; without a name, clears the selection
     Select { name: Option<String> },
     /// Deletes a context
     Delete { name: String },
@@ -108,7 +108,7 @@ impl Context {
 }
 
 fn folder() -> Result<PathBuf, CliError> {
-    let missing = || CliError::usage("contexts need a folder: set HOME or XDG_CONFIG_HOME");
+    let missing = || CliError::usage("cannot find the directory for contexts: set HOME or XDG_CONFIG_HOME");
     Ok(config_dir().ok_or_else(missing)?.join("contexts"))
 }
 
@@ -116,7 +116,8 @@ fn path_of(name: &str) -> Result<PathBuf, CliError> {
     let is_plain = |c: char| c.is_alphanumeric() || "._-@".contains(c);
     if !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_plain) {
         return Err(CliError::usage(format!(
-            "context '{name}': a name has letters, digits and, after the first, . _ - @"
+            "context '{name}': the name must start with a letter or digit, and contain only letters, \
+             digits and . _ - @"
         )));
     }
     Ok(folder()?.join(format!("{name}.toml")))
@@ -149,7 +150,7 @@ pub(super) fn run(command: ContextCommand) -> Result<(), CliError> {
             let path = path_of(&name)?;
             if context.node.as_ref().is_some_and(|url| url.contains('@')) {
                 return Err(CliError::usage(
-                    "--node must have no login; give it with --user and --password-stdin",
+                    "--node must not contain credentials; give them with --user and --password-stdin",
                 ));
             }
             if password_stdin {

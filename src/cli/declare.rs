@@ -32,7 +32,7 @@ pub(crate) enum ObjectSpec {
         #[command(flatten)]
         options: DeclareOptions,
     },
-    /// A hash exchange with this name, and the partitions NAME-0, NAME-1, ... behind it
+    /// A consistent-hash exchange with this name, and the queues NAME-0, NAME-1, ... as its partitions
     Partitions(Partitions),
     /// A binding from an exchange to a queue or another exchange
     Binding {
@@ -133,10 +133,11 @@ pub(crate) struct DeclareOptions {
 #[derive(Args, Debug)]
 pub(crate) struct Partitions {
     name: String,
-    /// Number of partitions; changing it later moves keys, which can break their order once
+    /// Number of partitions; changing it later moves keys to other partitions, which can temporarily reorder
+    /// their messages
     #[arg(long, short = 'n', value_parser = clap::value_parser!(u32).range(1..=65_536))]
     count: u32,
-    /// Type of the partitions
+    /// Queue type of the partitions
     #[arg(long = "type", value_name = "TYPE", default_value = "quorum", value_parser = ["classic", "quorum", "stream"])]
     kind: String,
     /// Argument of each partition as NAME=VALUE; VALUE is JSON or plain text
@@ -158,7 +159,7 @@ pub(crate) struct Policy {
     /// If several policies match, the one with the highest priority applies
     #[arg(long, default_value_t = 0, allow_hyphen_values = true)]
     priority: i64,
-    /// Only say what the policy would apply to, and which settings would be lost
+    /// Only show what the policy would apply to, and which settings would be lost
     #[arg(long)]
     dry_run: bool,
 }
@@ -226,10 +227,14 @@ fn declare_partitions(
     let bound = node.list(&format!("{exchange}/bindings/source")).unwrap_or_default().len();
     if bound > *count as usize {
         return Err(CliError::usage(format!(
-            "'{name}' has {bound} partitions; empty the last ones and delete them first"
+            "'{name}' has {bound} partitions; to reduce the number, first empty and delete the last \
+             partitions"
         )));
     } else if (1..*count as usize).contains(&bound) {
-        print_warning("keys move to the new partitions, and can overtake their messages in the old ones");
+        print_warning(
+            "some keys move to the new partitions, so their new messages can overtake those in \
+                       the old partitions",
+        );
         scope.access.confirm(&format!("raise the number of partitions from {bound} to {count}"))?;
     }
     let mut arguments = Map::from_iter(arguments.iter().cloned());

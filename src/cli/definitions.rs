@@ -31,12 +31,12 @@ const EXCHANGE_PLUGINS: [(&str, &str); 5] = [
 
 #[derive(Args, Debug)]
 pub(crate) struct Export {
-    /// Output file; default or -: standard output
+    /// Output file, or - for standard output (the default)
     file: Option<PathBuf>,
     /// Export only this virtual host
     #[arg(long, short = 'V', value_name = "VHOST")]
     vhost: Option<String>,
-    /// Adapt password hashes, and warn about objects that this broker cannot import
+    /// Target broker: adapt password hashes to it, and warn about objects that it cannot import
     #[arg(long = "for", value_enum, value_name = "BROKER")]
     importer: Option<Importer>,
     #[command(flatten)]
@@ -51,9 +51,9 @@ enum Importer {
 
 #[derive(Args, Debug)]
 pub(crate) struct Import {
-    /// Input file; -: standard input
+    /// Input file, or - for standard input
     file: PathBuf,
-    /// Import everything into this virtual host, and nothing that reaches outside it
+    /// Import into this virtual host, and leave out definitions that affect anything outside it
     #[arg(long, short = 'V', value_name = "VHOST")]
     vhost: Option<String>,
     /// List users, permissions, shovels and problems without changing anything
@@ -131,7 +131,7 @@ fn replace_hash(file: &mut Value, name: &str, password: &str) -> Result<(), CliE
     let users = file.get_mut("users").and_then(Value::as_array_mut).into_iter().flatten();
     let mut ours = users.filter(|user| user["hashing_algorithm"] == WARREN_HASHES);
     if let Some(user) = ours.find(|user| user["name"] == name) {
-        let no_salt = |error| CliError::usage(format!("no random numbers: {error}"));
+        let no_salt = |error| CliError::usage(format!("cannot generate random numbers: {error}"));
         user["password_hash"] = rabbitmq_hash(password).map_err(no_salt)?.into();
         user["hashing_algorithm"] = RABBITMQ_HASHES.into();
     }
@@ -177,9 +177,9 @@ fn refused_by_rabbitmq(file: &Value) -> Vec<String> {
             "operator policies with delayed-retry-... only since version 4.3",
             objects("parameters", &bounds_retries),
         ),
-        ("but ignores the arguments of Warren's own features", objects("queues", &has_own)),
+        ("these queues, but ignores the arguments of Warren's own features", objects("queues", &has_own)),
         (
-            "but ignores x-transaction-..., and delivers half messages at once",
+            "these exchanges, but ignores x-transaction-... and delivers half messages at once",
             objects("exchanges", &has_transactions),
         ),
         ("no policies with keys that only Warren has", objects("policies", &sets_own)),
@@ -331,7 +331,8 @@ mod tests {
         let queue = |name: &str, argument: &str| json!({"name": name, "arguments": {argument: 1}});
         let without_effect = queue("tagged", "x-member-placement-tag");
         let file = json!({"queues": [queue("limited", "x-max-length"), queue("slow", "x-delivery-rate"), without_effect]});
-        let expected = "RabbitMQ accepts but ignores the arguments of Warren's own features: 'slow'";
+        let expected =
+            "RabbitMQ accepts these queues, but ignores the arguments of Warren's own features: 'slow'";
         assert_eq!(refused_by_rabbitmq(&file), [expected]);
     }
 }

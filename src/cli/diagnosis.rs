@@ -123,7 +123,7 @@ pub(crate) fn failures(Failures { name, vhost, reason, access }: &Failures) -> R
     // Only monitoring users can list the nodes.
     for silent in node.list("nodes").iter().flatten().filter(|it| it["running"] == false) {
         print_warning(&format!(
-            "node '{}' does not answer, so its failures are missing",
+            "node '{}' does not respond, so its client failures are not listed",
             field_text(silent, "name")
         ));
     }
@@ -209,7 +209,7 @@ fn print_finding(finding: &Value) {
     // The name is that of a user or a host, and the summary has that of the client.
     let object_type = if object_type == "client" { "a client of" } else { &object_type };
     print_line(&format!(
-        "{}: {object_type} '{name}'{place} ({kind}, since {since})",
+        "{}: {object_type} '{name}'{place} ({kind}, noticed {since})",
         severity.to_uppercase()
     ));
     print_line(&format!("  {}", text("summary")));
@@ -246,10 +246,10 @@ pub(crate) fn why(Why { queue: name, scope }: &Why) -> Result<(), CliError> {
     }
     print_line(&match &queue["waiting_for"] {
         Value::Null if queue["type"] == "stream" => {
-            "The stream is not waiting. It keeps messages that were read.".to_owned()
+            "Nothing is blocking delivery. A stream keeps its messages after they are read.".to_owned()
         }
         Value::Null if ready == "0" => "No message is ready for delivery.".to_owned(),
-        Value::Null => "The queue is not waiting: it is delivering.".to_owned(),
+        Value::Null => "Nothing is blocking delivery: the queue is delivering messages.".to_owned(),
         _ => text("waiting_for.text"),
     });
     let (mut findings, mention) =
@@ -288,7 +288,7 @@ fn print_holders(queue: &Value) {
         let limit =
             if prefetch == "0" { "no prefetch limit".to_owned() } else { format!("prefetch {prefetch}") };
         print_line(&format!(
-            "  {} with '{name}' at {channel}, the oldest for {age}; {limit}",
+            "  {} held by '{name}' at {channel}, the oldest for {age}; {limit}",
             unacked(holder)
         ));
     }
@@ -297,7 +297,8 @@ fn print_holders(queue: &Value) {
     let others = unacked(queue).saturating_sub(named);
     if others > named.div_ceil(10) {
         print_line(&format!(
-            "  {others} others: just delivered, with further or cancelled consumers, after basic.get, or in transactions; see `warren list channels`"
+            "  {others} others: just delivered, held by other or cancelled consumers, fetched with \
+             basic.get, or in transactions; see `warren list channels`"
         ));
     }
 }

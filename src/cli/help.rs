@@ -12,7 +12,7 @@ const INDENT: usize = 17;
 
 const GROUPS: [(&str, &str); 7] = [
     ("Run a broker", "server demo config check"),
-    ("See what happens", "status doctor failures why top list route tail health"),
+    ("Monitor and diagnose", "status doctor failures why top list route tail health"),
     ("Manage objects", "declare alter set delete pause resume close"),
     ("Work with messages", "publish get peek move copy redrive purge undeliverable retained"),
     ("Streams, delays and transactions", "offsets producers delayed transactions"),
@@ -34,7 +34,10 @@ pub(crate) fn with_groups(program: Command) -> Command {
         groups.push('\n');
     }
     let exit_codes = wrapped(String::new(), super::EXIT_CODES, 2);
-    let end = format!("`warren COMMAND --help` has its options and examples.\n\n{}", exit_codes.trim_start());
+    let end = format!(
+        "`warren COMMAND --help` shows the options of a command, with examples.\n\n{}",
+        exit_codes.trim_start()
+    );
     program.help_template(format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}Options:\n{{options}}\n\n{end}"
     ))

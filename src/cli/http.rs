@@ -192,11 +192,13 @@ impl ApiClient {
 
     fn unreachable(&self, reason: &str) -> CliError {
         let remedy = if self.target.socket.is_some() && reason.starts_with("timeout") {
-            "The node runs, and may still carry out the request. `warren cluster status` shows whether it has a majority."
+            "The node is running, and may still carry out the request. `warren cluster status` shows \
+             whether it has a majority."
         } else if self.target.socket.is_some() {
-            "Check that a node has started with this data directory, and that you are its user or root."
+            "Check that a node has started with this data directory, and that you run this command as the \
+             node's user or as root."
         } else if reason.contains("certificate") {
-            "Name the authority of the node's certificate with --ca-cert or WARREN_CA_CERT."
+            "Specify the CA of the node's certificate with --ca-cert or WARREN_CA_CERT."
         } else {
             "Check that the node runs with its HTTP API enabled, or set its address with --node or WARREN_NODE."
         };

@@ -82,13 +82,13 @@ pub(crate) struct CopyArgs {
     source: String,
     /// Target queue
     destination: String,
-    /// First offset of the stream
+    /// First offset to copy from the stream
     #[arg(long, value_name = "OFFSET")]
     from_offset: Option<u64>,
-    /// Offset after the last one
+    /// Offset at which to stop (exclusive)
     #[arg(long, value_name = "OFFSET")]
     before_offset: Option<u64>,
-    /// Only messages that arrived then or later: Unix seconds, or an age such as 90s, 5m, 2h or 7D
+    /// Only messages that arrived at or after this time: Unix seconds, or an age such as 90s, 5m, 2h or 7D
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     since: Option<u64>,
     /// Only messages that arrived before this time
@@ -287,7 +287,8 @@ pub(crate) fn run_job(
     }
     if in_delivery > 0 {
         print_warning(&format!(
-            "{} left alone, because consumers are working on them; `warren close connection` takes them back",
+            "{} skipped (delivered, but not yet acknowledged); `warren close connection` requeues a \
+             client's messages",
             count(in_delivery, "matching message")
         ));
     }
@@ -298,7 +299,7 @@ pub(crate) fn run_job(
     match field(&state, "failed").as_u64() {
         None | Some(0) => Ok(()),
         Some(failed) => {
-            let text = format!("{what}: {failed} messages failed and are still there: {reason}");
+            let text = format!("{what}: {failed} messages failed and were left in place: {reason}");
             Err(CliError::new(CliError::INCOMPLETE, text))
         }
     }

@@ -65,17 +65,17 @@ pub(crate) enum ClientCommand {
     /// Runs health checks; the exit code is 5 if one fails
     #[command(after_help = "Examples:\n  warren health\n  warren health local-alarms port-listener/5672")]
     Health(status::Health),
-    /// Says what needs attention, and what to do; the exit code is 5 if there is anything but notes
+    /// Reports problems and their remedies; the exit code is 5 if any finding is more severe than a note
     #[command(
         after_help = "Examples:\n  warren doctor\n  warren doctor --vhost prod --critical --output json"
     )]
     Doctor(diagnosis::Doctor),
-    /// Says why clients were refused, and why their channels and connections were closed
+    /// Shows why clients were refused, and why their channels and connections were closed
     #[command(
         after_help = "Examples:\n  warren failures\n  warren failures checkout --reason missed_heartbeats"
     )]
     Failures(diagnosis::Failures),
-    /// Says why a queue does not deliver its messages
+    /// Explains why a queue is not delivering messages
     #[command(after_help = "Examples:\n  warren why orders")]
     Why(diagnosis::Why),
     /// Shows where a message would go, without publishing it; the exit code is 4 if it reaches no queue
@@ -83,7 +83,7 @@ pub(crate) enum ClientCommand {
         after_help = "Examples:\n  warren route events order.created\n  warren route reports --header format=pdf"
     )]
     Route(diagnosis::Route),
-    /// Shows the messages that reach an exchange as they arrive, without taking them
+    /// Shows the messages that reach an exchange as they arrive, without consuming them
     #[command(
         after_help = "Examples:\n  warren tail events\n  warren tail events 'order.*' --count 10 --output json"
     )]
@@ -189,13 +189,13 @@ pub(crate) enum ClientCommand {
     #[command(after_help = "Examples:\n  warren transactions list shop --state in_doubt\n  \
         warren transactions check shop order-7\n  warren transactions commit shop order-7")]
     Transactions(VhostCommand<waiting::TransactionCommand>),
-    /// Lists, retries, moves and deletes messages that the broker could not place
+    /// Lists, retries, moves and deletes messages that the broker could not route or deliver
     #[command(
         after_help = "Examples:\n  warren undeliverable list\n  warren undeliverable list --messages --source orders\n  \
         warren undeliverable retry --source orders\n  warren undeliverable move parked --reason delivery_limit"
     )]
     Undeliverable(VhostCommand<undeliverable::UndeliverableCommand>),
-    /// Lists, shows and deletes the retained messages of MQTT
+    /// Lists, shows and deletes retained MQTT messages
     #[command(
         after_help = "Examples:\n  warren retained list 'sensors/#'\n  warren retained get sensors/7/status\n  \
         warren retained delete 'sensors/7/#'"
@@ -234,7 +234,7 @@ pub(crate) enum ClientCommand {
         warren migrate amqp://admin:secret@old --http http://old:15672\n  warren migrate --status\n  warren migrate --reverse"
     )]
     Migrate(migrate::Migrate),
-    /// Stores the addresses and logins of brokers under names
+    /// Manages contexts, which are named broker addresses with credentials
     #[command(
         after_help = "Examples:\n  warren context add prod --node https://mq.example.com -u ops --password-stdin\n  \
         warren doctor --context prod\n  warren context select prod"
@@ -253,7 +253,7 @@ pub(crate) enum ClientCommand {
     /// Writes a manual page for each command
     #[command(after_help = "Examples:\n  warren man-pages ~/.local/share/man/man1")]
     ManPages {
-        /// Folder for the pages; it is created if needed
+        /// Directory for the pages; it is created if needed
         #[arg(value_name = "DIR")]
         folder: PathBuf,
     },

@@ -29,10 +29,10 @@ pub(crate) struct Producers {
     queue: String,
     /// Only this producer
     name: Option<String>,
-    /// Forget the producer, so that the queue accepts all of its numbers again
+    /// Forget the producer, so that the queue accepts all of its sequence numbers again
     #[arg(long, requires = "name")]
     forget: bool,
-    /// Maximum number of producers; those with most missing numbers come first
+    /// Maximum number of producers; those with the most missing sequence numbers come first
     #[arg(long, short = 'n', default_value_t = 1000)]
     count: u32,
     #[command(flatten)]

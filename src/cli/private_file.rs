@@ -23,7 +23,7 @@ impl PrivateFile {
         let is_foreign = |owner| owner != 0 && owner != rustix::process::geteuid().as_raw();
         if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file() && is_foreign(found.uid())) {
             return Err(io::Error::other(
-                "it is no regular file and belongs to another user: choose another name",
+                "it is not a regular file and belongs to another user: choose another name",
             ));
         }
         if fs::metadata(path).is_ok_and(|found| !found.is_file()) {

@@ -10,7 +10,7 @@ use super::output::{items, print_json, print_object, print_result, print_rows, p
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetainedCommand {
-    /// Lists the topics with the sizes and the beginnings of their payloads
+    /// Lists the topics with the size and a preview of each payload
     List {
         /// MQTT topic filter
         #[arg(default_value = "#")]

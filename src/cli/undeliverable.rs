@@ -12,11 +12,11 @@ use super::waiting::fetch_messages;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UndeliverableCommand {
-    /// Counts the messages by source and reason, and says what to repair
+    /// Counts the messages by source and reason, and suggests a remedy
     List {
         #[command(flatten)]
         selection: Selection,
-        /// Show the messages instead of their groups
+        /// Show individual messages instead of the summary
         #[arg(long)]
         messages: bool,
         /// Maximum number of messages
@@ -26,7 +26,7 @@ pub(crate) enum UndeliverableCommand {
         #[arg(long, default_value_t = 0)]
         offset: u64,
     },
-    /// Sends messages the way that has failed; they stay if it still fails
+    /// Retries the routing that failed; messages that fail again are kept
     Retry(UndeliverableJob),
     /// Moves messages to a queue
     Move {
@@ -55,7 +55,7 @@ pub(crate) struct Selection {
     /// Only messages with this reason, such as no_route
     #[arg(long)]
     reason: Option<String>,
-    /// Select the messages that the broker retries by itself, instead of the others
+    /// Select only the messages that the broker retries automatically; by default they are excluded
     #[arg(long)]
     at_least_once: bool,
 }

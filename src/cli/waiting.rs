@@ -11,7 +11,7 @@ use super::output::{field, print_list, print_result, print_warning};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DelayedCommand {
-    /// Lists delayed messages; pages follow the order of arrival
+    /// Lists delayed messages, paginated in order of arrival
     List(PageArgs),
     /// Deletes delayed messages
     Delete(DelayedJob),
@@ -57,11 +57,11 @@ pub(crate) enum TransactionCommand {
         #[arg(long, value_parser = ["pending", "in_doubt"])]
         state: Option<String>,
     },
-    /// Routes a half message; this is final
+    /// Commits a half message, so that the exchange routes it; this cannot be undone
     Commit { exchange: String, id: String },
-    /// Deletes a half message; this is final
+    /// Rolls back a half message, which deletes it; this cannot be undone
     Rollback { exchange: String, id: String },
-    /// Asks the application for the outcome now
+    /// Sends a transaction check to the application now
     Check { exchange: String, id: String },
 }
 

@@ -64,7 +64,10 @@ pub(crate) fn tail(Tail { exchange, key, count: limit, scope }: &Tail) -> Result
             }
         }
         if let Some(skipped @ 1..) = response["skipped"].as_u64().filter(|_| left > 0) {
-            print_warning(&format!("{} not shown; a narrower key selects fewer", count(skipped, "message")));
+            print_warning(&format!(
+                "{} not shown; use a more specific routing key to see fewer messages",
+                count(skipped, "message")
+            ));
         }
     }
     Ok(())

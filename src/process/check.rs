@@ -11,7 +11,7 @@ use crate::process::settings;
 /// Options of `warren check`.
 #[derive(Args)]
 pub(crate) struct CheckArgs {
-    /// The data directory [default: that of the configuration, or ./data]
+    /// The data directory [default: node.data_dir of the configuration, or ./data]
     #[arg(value_name = "DIR", conflicts_with = "data_dir")]
     dir: Option<PathBuf>,
     /// The same as DIR

@@ -21,7 +21,7 @@ pub(crate) fn read(config: &Config) -> Result<Vec<Value>, String> {
             // instead of the file's users.
             if files.is_empty() && folder.extension().is_some_and(|end| end == "json") {
                 return Err(format!(
-                    "definitions in {}: this is an empty folder; mount the file there",
+                    "definitions in {}: this is an empty directory; mount the file there",
                     folder.display()
                 ));
             }
@@ -70,5 +70,5 @@ pub(crate) async fn load(node: &Node, config: &Config, files: Vec<Value>) -> Opt
     if files.is_empty() {
         return None;
     }
-    definitions::import_at_start(node.control(), files, config.cluster.is_some()).await
+    definitions::import_at_start(node.control(), files, config).await
 }

@@ -25,8 +25,8 @@ pub(crate) fn start(config: &Config, is_demo: bool) -> Result<Logging, String> {
     let lines = LogLines::new(is_json);
     let to: Box<dyn Write + Send> =
         if is_demo { Box::new(std::io::sink()) } else { Box::new(std::io::stderr()) };
-    let output = LogOutput::start(to, is_json)
-        .map_err(|error| format!("cannot start the thread of the log: {error}"))?;
+    let output =
+        LogOutput::start(to, is_json).map_err(|error| format!("cannot start the logging thread: {error}"))?;
     let stderr_layer = fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(output.clone());
     let exchange_layer = fmt::layer().with_ansi(false).with_writer(lines.clone());
     let (stderr_filter, filter) = reloadable_filter(&config.logging.filter)?;

@@ -34,15 +34,16 @@ pub(crate) struct ServerArgs {
     /// Format of log lines: text or json [default: text]
     #[arg(long, value_name = "FORMAT", value_parser = log_format)]
     log_format: Option<String>,
-    /// Start although data is damaged: skip and report damaged log records, and accept a missing log/ or
-    /// cold/ directory. `warren check` says beforehand what is lost
+    /// Start even if data is damaged: skip and report damaged log records, and accept a missing log/ or
+    /// cold/ directory. Run `warren check` first to see what would be lost
     #[arg(long)]
     pub(crate) salvage: bool,
     /// Set if the program was called as `rabbitmq-server`: RabbitMQ's files and variables then come before all others.
     #[arg(skip)]
     pub(crate) acts_as_rabbitmq: bool,
-    /// Start a broker for tests: with a temporary data directory, free ports of 127.0.0.1 and a clock that they can
-    /// advance. It prints its addresses as JSON, and ends when its standard input is closed
+    /// Start a broker for tests: with a temporary data directory, free ports on 127.0.0.1 and a clock that
+    /// tests can advance. The broker prints its addresses as JSON, and exits when its standard input is
+    /// closed
     #[arg(long, conflicts_with_all = ["data_dir", "salvage"])]
     temporary: bool,
     /// Set by `warren demo`.
@@ -68,7 +69,7 @@ pub(crate) struct DemoArgs {
     /// Address and port of the web UI [default: 127.0.0.1:15672, or a free port if that is in use]
     #[arg(long, value_name = "HOST:PORT")]
     management_bind: Option<String>,
-    /// Let three clients of the shop fail, for `warren doctor` and the web UI to find
+    /// Simulate three faulty clients, which you can diagnose with `warren doctor` and the web UI
     #[arg(long)]
     incident: bool,
 }
@@ -108,7 +109,7 @@ pub(crate) enum ConfigCommand {
         /// Configuration file; without it, the defaults are shown
         file: Option<PathBuf>,
     },
-    /// Prints the JSON schema of warren.toml, with which editors complete and check the file
+    /// Prints the JSON schema of warren.toml, for completion and validation in editors
     #[command(after_help = "Examples:\n  warren config schema > warren.schema.json")]
     Schema,
     /// Translates RabbitMQ's configuration and prints it as warren.toml, with ignored keys as comments
@@ -117,7 +118,7 @@ pub(crate) enum ConfigCommand {
         warren config from-rabbitmq rabbitmq.conf conf.d/*.conf"
     )]
     FromRabbitmq {
-        /// Files in the format of rabbitmq.conf; later ones win
+        /// Files in the format of rabbitmq.conf; later files override earlier ones
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
     },

@@ -22,7 +22,7 @@ pub(crate) fn overlays(config: &Config, mut options: Vec<Overlay>) -> Result<Vec
     if config.cluster.is_some() {
         return Err(
             "--temporary cannot be used with a [cluster] section, because the other nodes would not follow \
-                    its clock: remove one of them"
+             this node's test clock: remove the option or the section"
                 .to_owned(),
         );
     }
@@ -50,7 +50,8 @@ pub(crate) fn overlays(config: &Config, mut options: Vec<Overlay>) -> Result<Vec
 /// Returns the path of the data directory. It is chosen once, because a reload reads the settings again.
 fn directory_path() -> Result<&'static PathBuf, String> {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
-    let number = getrandom::u64().map_err(|error| format!("cannot name a temporary directory: {error}"))?;
+    let number = getrandom::u64()
+        .map_err(|error| format!("cannot generate a name for the temporary directory: {error}"))?;
     Ok(PATH.get_or_init(|| std::env::temp_dir().join(format!("warren-{number:016x}"))))
 }
 

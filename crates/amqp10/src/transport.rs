@@ -176,7 +176,7 @@ impl Transport {
         let bytes_max = WITHHELD_BYTES_MAX + 4 * context.table_bytes_max();
         if context.common.withheld_bytes > bytes_max && !self.backlog.is_empty() {
             return Err(Condition::ResourceLimitExceeded
-                .with("too many replies wait for the incoming window of the session"));
+                .with("too many replies are waiting for the client to open the session's incoming window"));
         }
         Ok(())
     }

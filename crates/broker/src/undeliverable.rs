@@ -83,16 +83,16 @@ impl Reason {
                 "the exchange does not exist: declare it, or correct the dead-letter exchange"
             }
             Self::NoRoute => {
-                "no queue matches the routing key: bind a queue to the exchange with that key, or give dead letters \
-                 another one with x-dead-letter-routing-key"
+                "no queue matches the routing key: bind a queue to the exchange with that key, or change \
+                 the key of dead letters with x-dead-letter-routing-key"
             }
             Self::Cycle => {
                 "the message would return to a queue that has dead-lettered it: set x-dead-letter-routing-key \
                  to the key of another queue, or bind a queue outside the cycle"
             }
             Self::TooManyCopies => {
-                "queues that dead-letter to each other make too many copies: end their chain with one queue, or \
-                 raise limits.dead_letter_copies_max"
+                "queues that dead-letter to each other make too many copies: end the chain in a single \
+                 queue, or raise limits.dead_letter_copies_max"
             }
             Self::TooManySteps => {
                 "routing needs too many steps: simplify the bindings, or raise limits.routing_steps_max"
@@ -104,8 +104,8 @@ impl Reason {
                 "the target queue was deleted or has stopped: declare and bind it again, or see `warren health`"
             }
             Self::DeliveryLimit => {
-                "consumers have returned the message too often: repair them, or give the queue a dead-letter \
-                 exchange"
+                "consumers have requeued the message too often: fix the consumers, or give the queue a \
+                 dead-letter exchange"
             }
             Self::SourceDeleted => {
                 "the queue or exchange was deleted while the message waited in it: move the message, or \
@@ -113,8 +113,8 @@ impl Reason {
             }
             Self::InvalidHeaders => "the headers of the message cannot be read: move or delete it",
             Self::Refused => {
-                "a federation link has fetched a message that is too large or invalid here: its header \
-                 x-federation-refusal says why; retry, move or delete it"
+                "a federation link has fetched a message that is too large or invalid on this broker: see \
+                 its header x-federation-refusal for the reason; retry, move or delete it"
             }
             Self::TargetUnavailable => {
                 "the target queue's node is down, or its replicas have no majority: start the missing nodes"

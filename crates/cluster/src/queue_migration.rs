@@ -216,8 +216,8 @@ impl Migration {
                     tracing::warn!(
                         vhost = %self.predecessor.vhost,
                         queue = %self.predecessor.name,
-                        "the queue delivers nothing, because its migration waits for a consumer: let that one settle its \
-                         messages, or close its connection"
+                        "deliveries are paused, because the queue's migration is waiting for a consumer: \
+                         have the consumer acknowledge its messages, or close its connection"
                     );
                 }
                 continue;

@@ -175,18 +175,21 @@ impl RaftDriver {
             Damage::None if is_intact => tracing::info!(group, "the replica has all its entries again"),
             Damage::None => tracing::info!(
                 group,
-                "the replica may have lost its newest entries: it votes again when a leader has confirmed its state"
+                "the replica may have lost its newest entries: it will not vote until a leader has \
+                 confirmed its state"
             ),
             Damage::Messages | Damage::State => tracing::warn!(
                 group,
-                "the replica is damaged: it waits for a copy from an intact leader, and keeps its data until then"
+                "the replica is damaged: keeping its data until a leader with an intact replica sends a \
+                 snapshot"
             ),
             Damage::Diverged => {
                 self.cluster.state.has_diverged.store(true, Ordering::Relaxed);
                 tracing::error!(
                     group,
-                    "this node has committed entries that the group's leader lacks, so other nodes have lost data: was \
-                     a volume reset to a snapshot? The messages of this replica are rescued before it is replaced"
+                    "this node has committed entries that the group's leader lacks, so other nodes have \
+                     lost data: was a volume restored from a snapshot? The messages of this replica are \
+                     rescued before it is replaced"
                 );
             }
         }

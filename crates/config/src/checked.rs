@@ -43,6 +43,8 @@ pub struct Config {
     pub management: HttpConfig,
     /// `management.load_definitions`: a definitions file, or a folder of them, that is imported at each start.
     pub load_definitions: Option<PathBuf>,
+    /// `management.skip_unchanged_definitions`: whether a start imports these files only if they have changed.
+    pub skips_unchanged_definitions: bool,
     /// `management.requests_per_user`: maximum number of concurrent HTTP requests of one user.
     pub management_requests_per_user: usize,
     /// `management.path_prefix`: empty, or a path such as `/mq`.
@@ -427,6 +429,7 @@ impl Config {
             protocols: Protocols::read(root)?,
             management: HttpConfig::read(&management)?,
             load_definitions: management.optional_text("load_definitions"),
+            skips_unchanged_definitions: management.flag("skip_unchanged_definitions"),
             management_requests_per_user: management.number("requests_per_user", 1..=10_000)?,
             management_path_prefix: management.parse("path_prefix", &PATH_PREFIX)?,
             metrics: HttpConfig::read(&root.table("metrics"))?,

@@ -138,7 +138,7 @@ impl Oauth2 {
         let resource_server_id = section.parse("resource_server_id", &SHORT_STRING)?;
         let algorithms = section.parse_filled_list("algorithms", &ALGORITHM)?;
         let jwks_url = section.parse_optional("jwks_url", &SAFE_URL)?;
-        let files = section.parse_list("keys", &texts("names of files"))?;
+        let files = section.parse_list("keys", &texts("file names"))?;
         if files.is_empty() && jwks_url.is_none() {
             return Err(
                 section.invalid("keys", "a list of key files, unless security.oauth2.jwks_url is set")

@@ -89,7 +89,7 @@ fn a_public_key_is_never_used_as_a_secret() {
 #[test]
 fn invalid_settings_are_rejected() {
     for (text, expected) in [
-        ("", "resource_server_id is \"\", but must be a text of 1 to 255 bytes"),
+        ("", "resource_server_id is \"\", but must be a string of 1 to 255 bytes"),
         ("resource_server_id = \"r\"", "security.oauth2.keys is []"),
         ("resource_server_id = \"r\"\njwks_url = \"http://example.org/\"", "https:// URL"),
         ("resource_server_id = \"r\"\njwks_url = \"http://localhost.example.org/\"", "https:// URL"),

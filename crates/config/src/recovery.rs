@@ -11,12 +11,12 @@ const QUEUE: TextForm<String> = TextForm {
 };
 
 const GROUP: TextForm<GroupId> = TextForm {
-    allowed: "the number of a group of queues as a text, such as \"3\"",
+    allowed: "the number of a Raft group as a string, such as \"3\"",
     parse: |text| text.parse().ok().filter(|group| *group != METADATA_GROUP),
 };
 
 const ENTRY: TextForm<(GroupId, u64)> = TextForm {
-    allowed: "a group and the index of an entry such as \"3:1207\"",
+    allowed: "a Raft group and the index of a log entry, such as \"3:1207\"",
     parse: |text| text.split_once(':').and_then(|(group, index)| group.parse().ok().zip(index.parse().ok())),
 };
 

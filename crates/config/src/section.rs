@@ -182,6 +182,6 @@ pub(super) const BIND_ADDRESS: TextForm<SocketAddr> = TextForm {
 
 /// A name that fits into an AMQP short string.
 pub(super) const SHORT_STRING: TextForm<String> = TextForm {
-    allowed: "a text of 1 to 255 bytes",
+    allowed: "a string of 1 to 255 bytes",
     parse: |text| (1..=255).contains(&text.len()).then(|| text.to_owned()),
 };

@@ -126,18 +126,18 @@ fn an_error_contains_file_key_value_and_allowed_values() {
         ("[node]\ndata_dir = \"\"", "node.data_dir is \"\", but must be the path of a directory"),
         (
             "[security]\ndefault_password = \"\"",
-            "security.default_password is 0 bytes long, but must be a text of 1 to 255",
+            "security.default_password is 0 bytes long, but must be a string of 1 to 255",
         ),
         (
             "[security]\nloopback_users = [\"\"]",
-            "security.loopback_users is \"\", but must be a text of 1 to 255 bytes",
+            "security.loopback_users is \"\", but must be a string of 1 to 255 bytes",
         ),
         (
             "[node]\nshard = 1",
             "line 2: unknown key node.shard; the key must be one of: cluster_name, data_dir, ",
         ),
         ("[nodes]\nshards = 1", "line 1: unknown key nodes"),
-        ("[node]\nshards = \"two\"", "line 2: node.shards is a text in quotes, but must be a whole number"),
+        ("[node]\nshards = \"two\"", "line 2: node.shards is a quoted string, but must be a whole number"),
         ("node = 1", "node is a whole number, but must be a table"),
         ("[security]\nloopback_users = [1]", "security.loopback_users is 1, but must be"),
         ("[tls]\ncertificates = [1]", "tls.certificates is [1], but must be a list of tables"),

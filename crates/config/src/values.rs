@@ -132,7 +132,7 @@ impl Sources<'_> {
     /// Names the place where the value of a key was set.
     fn origin(&self, key: &str) -> String {
         match (self.overlays.iter().rfind(|overlay| overlay.key == key), self.file) {
-            (Some(overlay), _) => format!("configuration by {}", overlay.setting),
+            (Some(overlay), _) => format!("configuration from {}", overlay.setting),
             (None, Some(file)) => {
                 let line = line_of(self.text, key).map(|line| format!(", line {line}"));
                 format!("configuration {}{}", file.display(), line.unwrap_or_default())
@@ -149,7 +149,7 @@ fn allowed_type(key: &str, default: &Value) -> &'static str {
 
 fn type_name(value: &Value) -> &'static str {
     match value {
-        Value::String(_) => "a text in quotes",
+        Value::String(_) => "a quoted string",
         Value::Integer(_) => "a whole number",
         Value::Float(_) => "a decimal number",
         Value::Boolean(_) => "true or false",

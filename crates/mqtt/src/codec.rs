@@ -206,7 +206,7 @@ impl<'a> Properties<'a> {
                     "must be in a SUBSCRIBE, and not be 0"
                 }
                 _ if !allowed.contains(&id) => {
-                    return Err(malformed(&format!("the property {id} does not belong in it")));
+                    return Err(malformed(&format!("the property {id} is not allowed in this packet type")));
                 }
                 _ if seen & 1 << id != 0 => "appears twice",
                 id::PAYLOAD_FORMAT | id::REQUEST_PROBLEMS | id::REQUEST_RESPONSE

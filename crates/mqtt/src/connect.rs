@@ -112,7 +112,9 @@ impl Client {
         let password = has(HAS_PASSWORD).then(|| fields.binary()).transpose()?.unwrap_or_default();
         let (vhost, user) = user.rsplit_once(':').unwrap_or((&settings.vhost, user));
         if !fields.rest().is_empty() || vhost.len() > 255 {
-            return Err(malformed("CONNECT is too long, or the vhost in its user name"));
+            return Err(malformed(
+                "CONNECT has trailing bytes, or the vhost in its user name exceeds 255 bytes",
+            ));
         }
         let mut properties = Vec::new();
         for (name, text) in
@@ -179,12 +181,11 @@ impl Client {
 
     fn read_id(&mut self, id: &str, is_clean: bool, settings: &Settings) -> Result<(), Error> {
         if id.is_empty() && !is_clean && !self.is_v5 {
-            return Err(Reason::ClientId.with("an MQTT session that is not clean needs a client ID"));
+            return Err(Reason::ClientId.with("a persistent MQTT session needs a client ID"));
         }
         if id.len() > CLIENT_ID_BYTES_MAX {
-            return Err(
-                Reason::ClientId.with(format!("an MQTT client ID may have {CLIENT_ID_BYTES_MAX} bytes"))
-            );
+            return Err(Reason::ClientId
+                .with(format!("an MQTT client ID may have at most {CLIENT_ID_BYTES_MAX} bytes")));
         }
         self.has_assigned_id = id.is_empty();
         self.id = if id.is_empty() { &settings.spare_client_id } else { id }.to_owned();

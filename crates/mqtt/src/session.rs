@@ -82,7 +82,11 @@ impl Session {
             kind::CONNECT => {
                 return Err(Reason::Protocol.with("an MQTT connection may have only one CONNECT"));
             }
-            _ => return Err(malformed(&format!("no expected packet begins with {first:#04x}"))),
+            _ => {
+                return Err(malformed(&format!(
+                    "unexpected packet type or flags in the first byte, {first:#04x}"
+                )));
+            }
         }
         Ok(length)
     }
@@ -247,8 +251,8 @@ impl Session {
         wires: &mut Wires,
     ) -> Result<bool, &'static str> {
         let mapping = self.settings.topic_mapping;
-        let topic =
-            message::topic(delivery.routing_key, mapping).ok_or("its routing key gives no valid topic")?;
+        let topic = message::topic(delivery.routing_key, mapping)
+            .ok_or("its routing key does not map to a valid topic")?;
         let encoded = self.client.is_v5.then(|| {
             let original = MqttOriginal::of(properties);
             let mut out =

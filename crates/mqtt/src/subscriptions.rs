@@ -80,9 +80,8 @@ impl Answer {
             Self { kind, packet_id, codes: Vec::new(), awaited: VecDeque::new(), retained: Vec::new() };
         while own.codes.is_empty() || !fields.rest().is_empty() {
             if own.codes.len() == PACKET_FILTERS_MAX {
-                return Err(
-                    Reason::Quota.with(format!("an MQTT packet may have {PACKET_FILTERS_MAX} topic filters"))
-                );
+                return Err(Reason::Quota
+                    .with(format!("an MQTT packet may have at most {PACKET_FILTERS_MAX} topic filters")));
             }
             let (filter, new) =
                 (message::filter(fields.text()?, settings.topic_mapping)?, read_options(&mut fields)?);

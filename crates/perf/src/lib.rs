@@ -84,14 +84,14 @@ struct Common {
     /// producers and consumers connect to them in turn
     #[arg(long, global = true, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
     uri: Vec<Uri>,
-    /// Process ID of the broker, to report its CPU time and memory (Linux, same machine); repeat it for
-    /// the sum of several nodes
+    /// Process ID of the broker, to report its CPU time and memory (Linux, same machine); repeat it to report
+    /// the total of several nodes
     #[arg(long, global = true, value_name = "PID")]
     pid: Vec<u32>,
     /// Output format
     #[arg(long, short, global = true, value_enum, default_value = "text")]
     output: OutputFormat,
-    /// Maximum seconds for a run
+    /// Timeout for each run in seconds
     #[arg(long, global = true, value_name = "S", default_value_t = 300)]
     timeout: u64,
     /// Missing messages count as lost after this number of seconds without a delivery
@@ -101,7 +101,7 @@ struct Common {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum OutputFormat {
-    /// For people
+    /// Human-readable text
     Text,
     /// One JSON object per run and line
     Json,

@@ -19,7 +19,7 @@ pub fn check_form<'a>(publish: &Publish<'a>) -> Result<Properties<'a>, AmqpError
         return Err(precondition_failed("a name or routing key is longer than 255 bytes, or is not UTF-8"));
     }
     if parse_body_size(publish.header) != Some(publish.body.len() as u64) {
-        return Err(precondition_failed("the content header does not belong to the body"));
+        return Err(precondition_failed("the content header does not match the body"));
     }
     Properties::parse(publish.header).map_err(|error| error.to_amqp_error())
 }

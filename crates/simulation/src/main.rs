@@ -212,13 +212,13 @@ fn a_scenario_survives_its_text() {
     }
 }
 
-/// A quote is a comment of the form `FILE.md: "TEXT"`.
+/// A quote is a comment with the path of a Markdown file, a colon, and the text in double quotes.
 #[test]
 fn the_documents_contain_the_sentences_that_the_model_quotes() {
     let words =
         |text: &str| text.split_whitespace().filter(|word| *word != ">").collect::<Vec<_>>().join(" ");
     let mut quotes = 0;
-    for file in files_in("src/model") {
+    for file in [files_in("src"), files_in("src/model")].concat().into_iter().filter(|file| file.is_file()) {
         for line in fs::read_to_string(file).unwrap().lines() {
             let Some((name, quote)) = line.trim_start_matches([' ', '/']).split_once(".md: \"") else {
                 continue;

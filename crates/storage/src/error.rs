@@ -27,10 +27,10 @@ pub enum StorageError {
     #[error("log segment '{path}' is missing")]
     MissingSegment { path: PathBuf },
     /// The log or the cold store is missing, but not both.
-    #[error("'{path}' is missing or empty, and with it {content}")]
+    #[error("'{path}' is missing or empty; it should contain {content}")]
     MissingPart { path: PathBuf, content: &'static str },
     /// Log and cold store are not from the same node and moment.
-    #[error("log/ and cold/ in '{dir}' do not fit together: {reason}")]
+    #[error("log/ and cold/ in '{dir}' do not match: {reason}")]
     PartsDiffer { dir: PathBuf, reason: &'static str },
     /// A node of a cluster has found damage that the other nodes cannot repair.
     #[error("{reason}")]

@@ -43,7 +43,7 @@ impl FormatFile {
                 return Err(StorageError::read(&path, 0)(error));
             }
             Err(_) if fs::is_present(dir.join("log")) || fs::is_present(dir.join("cold")) => {
-                Err("the file is missing although the directory contains data; restore it from a backup"
+                Err("the file is missing although the directory contains data; restore it from FORMAT.copy or from a backup"
                     .to_owned())
             }
             Err(_) => {
@@ -117,7 +117,7 @@ fn repair(path: &Path, newest: ClusterVersion) -> Result<(), StorageError> {
         Err(error) => crate::unreadable::is_lost_data(&error),
     };
     let Some(version) = version_in(&copy).ok().filter(|_| is_damaged) else { return Ok(()) };
-    tracing::warn!("'{}' is damaged: writing it again from its second copy", path.display());
+    tracing::warn!("'{}' is damaged: restoring it from its second copy", path.display());
     write(path, version).map_err(StorageError::io("write", path))
 }
 
@@ -140,8 +140,9 @@ fn parse(text: &str, newest: ClusterVersion) -> Result<ClusterVersion, String> {
     let rest = text.strip_prefix(&before_version());
     if rest.is_none() && text.starts_with("warren ") {
         return Err(format!(
-            "a development build with other formats has written the data ('{text}'), and this build cannot read it: \
-             start with an empty data directory, and move definitions and messages there with `warren migrate`"
+            "the data was written by a development build with different formats ('{text}'), and this build \
+             cannot read it: start with an empty data directory, and move definitions and messages there \
+             with `warren migrate`"
         ));
     }
     let parts = rest.and_then(|rest| rest.split_once(BEFORE_RELEASE));
@@ -187,7 +188,7 @@ mod tests {
     #[test]
     fn data_of_development_builds_with_other_formats_is_refused() {
         for text in ["warren data format 2", "warren cluster version 2 of release 0.1.0"] {
-            assert!(parse(text, 2).unwrap_err().starts_with("a development build"));
+            assert!(parse(text, 2).unwrap_err().starts_with("the data was written by a development build"));
         }
     }
 

@@ -37,7 +37,7 @@ struct Selection {
     /// Only the messages of queues and exchanges whose names match
     #[arg(long, value_name = "REGEX", value_parser = |text: &str| Pattern::new(text.to_owned()))]
     queues: Option<Pattern>,
-    /// Fail if a queue or the node is not available for this long
+    /// Fail if a queue or the node is unavailable for this long
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
 }

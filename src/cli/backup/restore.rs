@@ -38,17 +38,17 @@ const ALARM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub(crate) struct Restore {
-    /// Input file; -: standard input
+    /// Input file, or - for standard input
     file: PathBuf,
     #[command(flatten)]
     selection: Selection,
     /// Restore into this virtual host instead of the original one
     #[arg(long, value_name = "VHOST")]
     into_vhost: Option<String>,
-    /// Add to queues that have messages
+    /// Also restore into queues that already contain messages
     #[arg(long)]
     append: bool,
-    /// Let the time to live of all messages in queues begin again
+    /// Restart the time to live (TTL) of all messages restored to queues
     #[arg(long)]
     restart_ttl: bool,
     /// Do not take over the name of the cluster that was backed up
@@ -139,11 +139,11 @@ pub(crate) fn restore(restore: &Restore) -> Result<(), CliError> {
     for Target { source, .. } in
         targets.iter().flatten().filter(|it| it.source.is_stream && is_skipped(&it.source.name))
     {
-        failures.push(format!("{} may use offsets twice: delete it, and restore it again", source.name));
+        failures.push(format!("{} may reuse offsets: delete it, and restore it again", source.name));
     }
     for Target { source, .. } in targets.iter().flatten().filter(|target| target.source.is_paused) {
         let paused = node.call("PUT", &format!("{}/pause", queue_path(&source.name)), None);
-        failures.extend(paused.err().map(|error| format!("{} is not paused: {}", source.name, error.text)));
+        failures.extend(paused.err().map(|error| format!("cannot pause {}: {}", source.name, error.text)));
     }
     let mut finish_streams = |next: &BackupSource| {
         if !next.is_stream
@@ -244,7 +244,7 @@ impl Restore {
                 .is_empty()
             {
                 print_warning(
-                    "shovels and upstreams are left out, because their URIs may lead to the original queues",
+                    "shovels and upstreams are skipped, because their URIs may point to the original queues",
                 );
             }
             definitions::rename_vhost(&mut definitions, vhost);
@@ -300,7 +300,10 @@ impl Restore {
         if obstacles.is_empty() {
             return Ok(());
         }
-        let text = format!("nothing was changed, because of {} of the queues, see above", obstacles.len());
+        let text = format!(
+            "nothing was changed, because {} of the queues cannot be restored, see above",
+            obstacles.len()
+        );
         Err(CliError::new(CliError::REJECTED, text))
     }
 
@@ -359,7 +362,9 @@ impl Restore {
                 }
             }
             if !std::mem::replace(&mut has_warned, true) {
-                progress.warn("the restore waits for disk space or the end of an alarm (warren status)");
+                progress.warn(
+                    "the restore is waiting for disk space or for an alarm to clear (see `warren status`)",
+                );
             }
             std::thread::sleep(ALARM_CHECK_INTERVAL);
         }
@@ -371,7 +376,7 @@ impl Restore {
             let path = format!("{}/offsets/{}", queue_path(&source.name), encode_segment(name));
             if let Err(error) = self.selection.call(node, "PUT", &path, &json!({"offset": offset})) {
                 failure =
-                    Err(format!("the offset of '{name}' in {} is not set: {}", source.name, error.text));
+                    Err(format!("cannot set the offset of '{name}' in {}: {}", source.name, error.text));
                 // A consumer that uses one name is no reason to give up the others.
                 if error.code != CliError::REJECTED {
                     break;
@@ -390,7 +395,7 @@ impl Restore {
         let retained = late(&|source| source.name.source == MessageSource::Retained);
         let expired = late(&|_| true) - overdue - too_old - retained;
         let remedy = if self.restart_ttl {
-            "their time to live begins again"
+            "their time to live is restarted"
         } else {
             "they are dead-lettered or dropped at once, unless --restart-ttl is given"
         };
@@ -398,7 +403,10 @@ impl Restore {
             (expired, format!("messages have expired: {remedy}")),
             (overdue, "delayed messages are overdue: they are routed at once".to_owned()),
             (retained, "retained messages have expired: subscribers do not get them".to_owned()),
-            (too_old, "messages are older than their stream allows: its retention removes them".to_owned()),
+            (
+                too_old,
+                "messages exceed the maximum age of their stream: retention will remove them".to_owned(),
+            ),
         ] {
             if count > 0 {
                 print_progress(&format!("{count} {text}"));

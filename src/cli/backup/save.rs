@@ -31,7 +31,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
 pub(crate) struct Backup {
-    /// Output file; -: standard output
+    /// Output file, or - for standard output
     file: PathBuf,
     #[command(flatten)]
     selection: Selection,
@@ -48,7 +48,7 @@ fn parse_rate(text: &str) -> Result<f64, &'static str> {
 
 pub(crate) fn backup(backup: &Backup) -> Result<(), CliError> {
     let (node, selection) = (backup.access.client()?, &backup.selection);
-    let not_text = || CliError::usage("a backup is not text: redirect standard output, or name a file");
+    let not_text = || CliError::usage("a backup is binary data: redirect standard output, or name a file");
     let mut pipe = backup.is_piped().then(|| raw_output().ok_or_else(not_text)).transpose()?;
     // The first request is not repeated, so that a wrong address is reported at once.
     node.get("whoami")?;
@@ -71,7 +71,7 @@ pub(crate) fn backup(backup: &Backup) -> Result<(), CliError> {
             attempt < ATTEMPTS_MAX && selection.timeout > 0 && (pipe.is_some() || !backup.is_piped());
         match saved {
             Err(error) if can_repeat && matches!(error.code, CliError::NOT_FOUND | CliError::UNREACHABLE) => {
-                print_warning(&format!("the backup begins again: {}", error.text));
+                print_warning(&format!("restarting the backup: {}", error.text));
             }
             saved => return saved.map_err(failed),
         }
@@ -155,8 +155,11 @@ impl Saving<'_> {
         let timeout = Duration::from_secs(self.backup.selection.timeout);
         let timeout = if self.backup.is_piped() { timeout } else { timeout.min(READ_TIMEOUT) };
         let mut progress = ProgressBar::new("saving", || Some(planned.iter().map(|it| it.messages).sum()));
-        let invalid =
-            || CliError::usage("the node has sent an invalid message; use the program of its release");
+        let invalid = || {
+            CliError::usage(
+                "the node has sent an invalid message; use the same release of `warren` as the node",
+            )
+        };
         let mut saved = 0;
         for (number, PlannedSource { source, position, .. }) in planned.iter().enumerate() {
             let (name, mut next) = (&source.name, *position);

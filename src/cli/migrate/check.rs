@@ -59,7 +59,7 @@ fn listeners(overview: &Value, own_overview: &Value) -> Vec<Value> {
             return Some(finding(UNSUPPORTED, "listener", &object, "clients must use another protocol"));
         }
         let port = Port::OPTIONAL.iter().find(|port| port.name == name)?;
-        Some(finding(DIFFERS, "listener", &object, &format!("closed in Warren; set {}", port.setting)))
+        Some(finding(DIFFERS, "listener", &object, &format!("disabled in Warren; set {}", port.setting)))
     };
     names(overview).difference(&names(own_overview)).filter_map(report).collect()
 }
@@ -102,23 +102,30 @@ fn cautions(migration: &Migration, definitions: &Value) -> Vec<Value> {
     );
     add(
         "parameter",
-        "the upstream is imported in the last step, without the cluster's name; then delete it on the old broker, or \
-         messages arrive twice",
+        "the upstream is imported in the last step, but the cluster name is not; afterwards delete the \
+         upstream on the old broker, or messages will arrive twice",
         &|parameter| must_wait(parameter) && is_upstream(parameter),
     );
     add("exchange", "delayed messages are not counted: wait until all are due", &|exchange| {
         exchange["type"] == "x-delayed-message"
     });
     let (old_login, own_login) = (migration.old.api().login(), migration.node.login());
-    add("user", "this command's user gets the password and tags of the old broker", &|user| {
-        own_login != old_login && own_login.is_some_and(|(name, _)| user["name"] == name)
-    });
+    add(
+        "user",
+        "the import replaces the password and tags of the user that runs this command with those \
+         on the old broker",
+        &|user| own_login != old_login && own_login.is_some_and(|(name, _)| user["name"] == name),
+    );
     let (link_user, _) = old_login.unwrap_or_default();
-    add("vhost", "the user in AMQP_URI needs permissions here, or the links fail", &|vhost| {
-        !items(&definitions["permissions"])
-            .iter()
-            .any(|granted| granted["user"] == link_user && granted["vhost"] == vhost["name"])
-    });
+    add(
+        "vhost",
+        "the user in AMQP_URI needs permissions in this vhost, or the migration links will fail",
+        &|vhost| {
+            !items(&definitions["permissions"])
+                .iter()
+                .any(|granted| granted["user"] == link_user && granted["vhost"] == vhost["name"])
+        },
+    );
     rows
 }
 

@@ -79,7 +79,12 @@ fn capacity(object: &Value, limit: &Value, used: usize, needed: u64) -> Option<V
     Some(if (used as u64).saturating_add(needed) < limit {
         finding(OK, "limit", object, &details)
     } else {
-        finding(DIFFERS, "limit", object, &format!("{details}; raise it, or clients cannot connect"))
+        finding(
+            DIFFERS,
+            "limit",
+            object,
+            &format!("{details}; raise the limit, or clients will be unable to connect"),
+        )
     })
 }
 
@@ -88,9 +93,13 @@ fn delivery_limit(old: &Value, queue: &Value) -> Option<Value> {
         [&queue["arguments"]["x-delivery-limit"], &queue["effective_policy_definition"]["delivery-limit"]];
     let has_default = is_warren(old) || !cell_text(&old["rabbitmq_version"]).starts_with("3.");
     let (result, details) = match set.into_iter().filter_map(Value::as_u64).min() {
-        Some(limit @ 0..=2) => {
-            (DIFFERS, format!("delivery limit {limit}; each failure of the link counts: raise it first"))
-        }
+        Some(limit @ 0..=2) => (
+            DIFFERS,
+            format!(
+                "delivery limit {limit}; each link failure counts as a delivery attempt, so \
+                               raise the limit first"
+            ),
+        ),
         _ if queue["type"] != "quorum" => return None,
         Some(limit) => (OK, format!("delivery limit {limit} on both brokers")),
         None if set.iter().any(|limit| !limit.is_null()) => return None,
@@ -98,7 +107,8 @@ fn delivery_limit(old: &Value, queue: &Value) -> Option<Value> {
         None => (
             DIFFERS,
             format!(
-                "no delivery limit on the old broker, {DEFAULT_DELIVERY_LIMIT} in Warren; -1 in a policy removes it"
+                "no delivery limit on the old broker, {DEFAULT_DELIVERY_LIMIT} in Warren; to remove it, \
+                 set delivery-limit to -1 in a policy"
             ),
         ),
     };

@@ -39,12 +39,13 @@ const POLL_INTERVAL_S: u64 = 5;
 const SETTLE_TIME_S: u64 = 2 * POLL_INTERVAL_S + 1;
 
 /// A service that consumes and publishes has a place in this order too: messages follow consumers in one direction only.
-const ORDER: &str = "move the consumers, then the publishers; move a service that does both after the consumers of all \
-                     queues that it publishes to";
+const ORDER: &str = "move the consumers, then the publishers; if a service does both, move it after the \
+                     consumers of all queues that it publishes to";
 
 #[derive(Args, Debug)]
 pub(crate) struct Migrate {
-    /// AMQP address of the old broker as the nodes reach it, with an administrator's login; default: the last one
+    /// AMQP URI at which Warren's nodes reach the old broker, with an administrator's credentials; default:
+    /// the URI used last
     #[arg(value_name = "AMQP_URI", requires = "http")]
     amqp: Option<String>,
     /// Address of the old broker's HTTP API, such as http://old:15672
@@ -56,7 +57,7 @@ pub(crate) struct Migrate {
     /// Show the messages and clients that have not moved yet
     #[arg(long, group = "action")]
     status: bool,
-    /// Turn the links around, to go back to the old broker
+    /// Reverse the migration links, to roll back to the old broker
     #[arg(long, group = "action")]
     reverse: bool,
     /// Return when the links exist, instead of waiting until the migration is finished
@@ -65,7 +66,7 @@ pub(crate) struct Migrate {
     /// Seconds without clients and messages after which the migration is finished
     #[arg(long, value_name = "S", default_value_t = 60)]
     quiet_time: u64,
-    /// Finish although messages are missing, or stay on the broker that is left
+    /// Finish even if messages are missing or remain on the source broker
     #[arg(long)]
     accept_missing: bool,
     #[command(flatten)]
@@ -172,7 +173,7 @@ impl Migration {
             if progress.direction() != direction {
                 return Err(CliError::new(
                     CliError::INCOMPLETE,
-                    "another command has turned the links around",
+                    "another command has reversed the migration",
                 ));
             }
             if std::mem::replace(&mut shown, progress.summary()) != shown {
@@ -187,8 +188,9 @@ impl Migration {
                 is_at_rest && !progress.has_only(done),
                 quiet_time_s.max(SETTLE_TIME_S),
             ) {
-                let text = "some messages have not arrived, so the links stay. Repair them and repeat the command; \
-                            --accept-missing gives up messages that are missing or cannot be moved";
+                let text = "some messages have not arrived, so the links were kept. Fix the reported \
+                            problems and repeat the command, or use --accept-missing to abandon messages \
+                            that are missing or cannot be moved";
                 return Err(CliError::new(CliError::INCOMPLETE, text));
             }
             let is_last_step = has_lasted(&mut without_clients_since, is_unused, quiet_time_s);

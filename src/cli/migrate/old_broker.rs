@@ -36,7 +36,7 @@ impl OldBroker {
         let uri: AmqpUri = amqp.parse().map_err(invalid)?;
         uri.address().ok_or_else(|| invalid("the host is missing"))?;
         if http.contains('@') {
-            return Err(CliError::usage("--http must not contain a login: that of AMQP_URI is used"));
+            return Err(CliError::usage("--http must not contain credentials: those in AMQP_URI are used"));
         }
         let (user, password) = uri.login();
         let api = ApiClient::new(Target {
@@ -71,7 +71,7 @@ impl OldBroker {
     pub(super) fn save(&self) {
         if let Err(error) = self.write_file() {
             print_warning(&format!(
-                "cannot save the addresses, so --status and --reverse need them too: {error}"
+                "cannot save the addresses, so you must also pass them with --status and --reverse: {error}"
             ));
         }
     }

@@ -28,7 +28,8 @@ const PROBLEMS: [(&str, &str); 5] = [
     ("stranded", "publishers have moved before the consumers: move these consumers now"),
     (
         "full",
-        "the messages of both brokers would push each other out: consume some, or raise the length limit",
+        "the destination queue would drop messages because of its length limit: consume some, or raise the \
+         length limit",
     ),
     ("stays", "the messages of streams, and those in `warren undeliverable list`, are not moved"),
 ];
@@ -166,7 +167,8 @@ fn queue_row(queue: &Value, link: &Value, target: &Value, missing: u64) -> Value
     } else {
         "waiting"
     };
-    let dead_letters = has_dead_letters.then_some("dead letters wait for their target at the source");
+    let dead_letters =
+        has_dead_letters.then_some("dead letters on the source broker are waiting for their target queue");
     json!({
         "vhost": queue["vhost"],
         "queue": queue["name"],

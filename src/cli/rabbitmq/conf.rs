@@ -48,7 +48,11 @@ impl Entry {
 
     /// Returns an error that shows the value. Not for secrets.
     pub(super) fn invalid(&self, allowed: &str) -> String {
-        format!("configuration by {}: the value is {:?}, but must be {allowed}", self.describe(), self.value)
+        format!(
+            "configuration from {}: the value is {:?}, but must be {allowed}",
+            self.describe(),
+            self.value
+        )
     }
 
     pub(super) fn flag(&self) -> Result<bool, String> {
@@ -132,7 +136,7 @@ impl Entries {
         let Some(entry) = self.0.remove(key) else { return Ok(None) };
         match &entry.missing_variable {
             Some(name) => {
-                Err(format!("configuration by {}: the variable {name} is not set", entry.describe()))
+                Err(format!("configuration from {}: the variable {name} is not set", entry.describe()))
             }
             None => Ok(Some(entry)),
         }

@@ -67,9 +67,10 @@ impl DataDir {
         let is_ignored = variable(IGNORE_VARIABLE).is_some_and(|value| value == "true");
         if !is_ignored && !self.path.exists() && has_files(&self.mnesia) {
             return Err(format!(
-                "{mnesia} contains data of RabbitMQ, which Warren cannot read, so its queues would seem to be lost. Move \
-                 them from the running RabbitMQ with `warren migrate` (docs/guides/from-rabbitmq.md), or set \
-                 {IGNORE_VARIABLE}=true to start with an empty broker. RabbitMQ's files stay as they are."
+                "{mnesia} contains RabbitMQ data, which Warren cannot read, so its queues would seem to be \
+                 lost. Move them from the running RabbitMQ with `warren migrate` \
+                 (docs/guides/from-rabbitmq.md), or set {IGNORE_VARIABLE}=true to start with an empty \
+                 broker. RabbitMQ's files stay as they are."
             ));
         }
         if !rustix::process::geteuid().is_root() {
@@ -80,12 +81,12 @@ impl DataDir {
             // Any user of the image can create `rabbitmq-env.conf`, so that file must not keep the server running as root.
             if self.is_from_file {
                 return Err(format!(
-                    "rabbitmq-env.conf puts the data in {folder}, which the user {RABBITMQ_ID} cannot enter; open that \
-                     folder, or choose another one"
+                    "rabbitmq-env.conf puts the data in {folder}, which the user {RABBITMQ_ID} cannot \
+                     access; change its permissions, or choose another directory"
                 ));
             }
             print_warning(&format!(
-                "running as root, because the data is in {folder}, which the user {RABBITMQ_ID} cannot enter"
+                "running as root, because the data is in {folder}, which the user {RABBITMQ_ID} cannot access"
             ));
             return Ok(());
         }

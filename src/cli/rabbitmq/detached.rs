@@ -26,17 +26,18 @@ pub(super) fn start() -> Result<(), CliError> {
     let data_dir = DataDir::find();
     // Without this check, the loop below would take the answer of a running server for the start of the new one.
     if let Some(running) = running_node(data_dir.path()) {
-        let event = format!("the node {running} runs already with the data in {}", data_dir.path().display());
+        let event =
+            format!("node '{running}' is already running with the data in {}", data_dir.path().display());
         if !node_name::means(&node_name::configured(), &running) {
             return Err(CliError::usage(format!("{event}; set WARREN_NODE__DATA_DIR for a second node")));
         }
-        print_warning(&format!("{event}, and stays as it is"));
+        print_warning(&format!("{event}; nothing was changed"));
         return Ok(());
     }
     let path = expected_files::log_path();
     let log = open_log(&path).map_err(|error| {
         CliError::usage(format!(
-            "cannot write {}: {error}; set RABBITMQ_LOG_BASE to another folder",
+            "cannot write {}: {error}; set RABBITMQ_LOG_BASE to another directory",
             path.display()
         ))
     })?;
@@ -52,7 +53,7 @@ pub(super) fn start() -> Result<(), CliError> {
         if server.try_wait().map_err(failed)?.is_some() {
             let log = std::fs::read_to_string(&path).unwrap_or_default();
             let reason = log.lines().last().unwrap_or_default().trim_start_matches("warren: ");
-            return Err(CliError::usage(format!("the server has ended: {reason} (see {})", path.display())));
+            return Err(CliError::usage(format!("the server has exited: {reason} (see {})", path.display())));
         }
         if running_node(data_dir.path()).is_some() || Instant::now() >= end {
             return Ok(());

@@ -40,8 +40,8 @@ impl EnvFile {
     pub(super) fn take(&mut self, name: &str) -> Result<Option<String>, String> {
         match (variable(name), self.0.remove(name)) {
             (None, Some(value)) if value.contains(['$', '`']) => Err(format!(
-                "rabbitmq-env.conf computes {name}, but Warren runs no shell: write the value itself, or set the \
-                 variable for the container"
+                "rabbitmq-env.conf computes {name}, but Warren does not run shell code: use a literal value, \
+                 or set the variable for the container"
             )),
             (from_environment, from_file) => Ok(from_environment.or(from_file)),
         }

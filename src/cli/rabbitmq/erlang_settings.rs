@@ -73,7 +73,7 @@ pub(super) fn add_arguments(entries: &mut Entries, place: &str, arguments: &str)
             let bare = text.trim_matches(['\'', '"']);
             let value = match bare.starts_with(['[', '{', '<', '#']) {
                 true => Term::parse(bare)
-                    .map_err(|error| format!("configuration by {word} ({place}), {error}"))?,
+                    .map_err(|error| format!("configuration from {word} ({place}), {error}"))?,
                 false => Term::Text(bare.to_owned()),
             };
             Target { entries, place }.replace(application, word, &value);

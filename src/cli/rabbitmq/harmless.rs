@@ -33,7 +33,7 @@ const STORAGE_AND_CLUSTER: &str = "raft ra aten osiris mnesia metadata_store khe
     lazy_queue_explicit_gc_run_operation_threshold queue_explicit_gc_run_operation_threshold fhc_read_buffering \
     fhc_write_buffering mnesia_table_loading_retry_timeout mnesia_table_loading_retry_limit mirroring_sync_batch_size \
     mirroring_sync_max_throughput mirroring_flow_control queue_master_locator queue_leader_locator cluster_formation \
-    cluster_partition_handling cluster_keepalive_interval aws federation definitions.skip_if_unchanged definitions.hashing \
+    cluster_partition_handling cluster_keepalive_interval aws federation definitions.hashing \
     mnesia_table_loading_timeout khepri autoheal_state_transition_timeout backing_queue_module classic_queue_flow_control \
     dead_letter_worker_consumer_prefetch dead_letter_worker_publisher_confirm_timeout stream_messages_soft_limit \
     stream_read_ahead rabbitmq_federation_common rabbitmq_exchange_federation rabbitmq_queue_federation \

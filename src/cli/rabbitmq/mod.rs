@@ -175,10 +175,10 @@ pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
     let keys = translation.ignored.iter().map(|entry| entry.name());
     let settings = keys.chain(ignored.iter().map(String::as_str)).collect::<Vec<_>>().join(", ");
     if !settings.is_empty() {
-        tracing::warn!(settings, "these settings of RabbitMQ are ignored ({REFERENCE})");
+        tracing::warn!(settings, "these RabbitMQ settings are ignored ({REFERENCE})");
     }
     for plugin in plugins.iter().filter(|plugin| !plugins::is_built_in(plugin)) {
-        tracing::warn!(plugin, "this plugin of RabbitMQ is enabled, but Warren does not have it ({GUIDE})");
+        tracing::warn!(plugin, "this RabbitMQ plugin is enabled, but Warren does not have it ({GUIDE})");
     }
 }
 

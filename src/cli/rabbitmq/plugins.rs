@@ -226,7 +226,8 @@ pub(super) fn run() -> Result<(), CliError> {
     }
     if changes_port || before.iter().any(|plugin| is_built_in(plugin) && !listed.contains(plugin)) {
         print_warning(&format!(
-            "what Warren has built in stays on; ports open or close at the next start ({REFERENCE})"
+            "Warren's built-in features stay enabled; listeners are opened or closed at the next start \
+             ({REFERENCE})"
         ));
     }
     if !arguments.is_quiet {
@@ -244,7 +245,7 @@ fn write_list(file: &Path, plugins: &[String]) -> io::Result<()> {
         && variable(VARIABLES[1]).is_none()
     {
         return Err(io::Error::other(format!(
-            "for root, name it enabled_plugins, or set the variable {}",
+            "when running as root, the file must be named enabled_plugins, or you must set the variable {}",
             VARIABLES[1]
         )));
     }
@@ -286,7 +287,7 @@ fn list(arguments: &Arguments, pattern: &str, listed: &[String]) -> Result<(), C
     if !arguments.is_quiet {
         let legend = [
             " Configured: E = explicitly enabled; e = implicitly enabled",
-            " | Status: * = built into Warren, and on",
+            " | Status: * = built into Warren and active",
             " |/",
         ];
         legend.into_iter().for_each(print_line);

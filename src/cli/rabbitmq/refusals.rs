@@ -118,7 +118,8 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
             if !backend.ends_with("local_filesystem") && backend != "local" =>
         {
             (
-                "Warren loads definitions only from files, and would create the default user instead of theirs",
+                "Warren loads definitions only from files, and would create the default user instead of \
+                 the users in the definitions",
                 GUIDE,
             )
         }
@@ -146,11 +147,11 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         _ if is("rabbitmq_shovel.shovels") => {
             ("Warren runs only dynamic shovels; add this one to the definitions", "docs/guides/shovels.md")
         }
-        ("raft.data_dir" | "ra.data_dir" | "stream.data_dir" | "osiris.data_dir" | "mnesia.dir", _) => {
-            ("Warren keeps all messages in one folder; name it with WARREN_NODE__DATA_DIR", GUIDE)
+        (key, _) if key.ends_with("data_dir") || key == "mnesia.dir" => {
+            ("Warren keeps all messages in one directory; set it with WARREN_NODE__DATA_DIR", GUIDE)
         }
         (key, "true") if key.ends_with("proxy_protocol") => {
-            ("Warren reads the PROXY header of the addresses in proxy_protocol.trusted", USERS)
+            ("Warren accepts PROXY headers only from the addresses in proxy_protocol.trusted", USERS)
         }
         ("prometheus.authentication.enabled", "true") => ("Warren's metrics need no login", "SECURITY.md"),
         _ => return None,

@@ -98,7 +98,7 @@ impl Sources {
             self.entries.add_file(&file)?;
         }
         let missing = named.filter(|_| !is_found);
-        self.ignored.extend(missing.map(|name| format!("RABBITMQ_CONFIG_FILE ({name} is no file)")));
+        self.ignored.extend(missing.map(|name| format!("RABBITMQ_CONFIG_FILE ({name} is not a file)")));
         let find = |named: Option<String>, name: &str| {
             let beside = Some(main.with_file_name(name)).filter(|path| path.exists());
             named.map(PathBuf::from).or(beside).unwrap_or_else(|| folder.join(name))
@@ -208,7 +208,7 @@ pub(super) fn system_path(path: &str) -> PathBuf {
 pub(super) fn is_file(path: &Path) -> Result<bool, String> {
     match path.metadata() {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(format!(
-            "cannot read {}: {error}. Let the user {} enter its folders",
+            "cannot read {}: {error}. Give the user {} access to its parent directories",
             path.display(),
             rustix::process::geteuid().as_raw()
         )),

@@ -15,13 +15,14 @@ use super::refusals;
 pub(super) const ASSUMED_MEMORY: &str = "total_memory_available_override_value";
 
 /// Keys whose values need no change. Warren understands RabbitMQ's units of sizes.
-const SAME: [(&str, &str); 15] = [
+const SAME: [(&str, &str); 16] = [
     ("default_user", "security.default_user"),
     ("default_pass", "security.default_password"),
     ("default_vhost", "security.default_vhost"),
     ("cluster_name", "node.cluster_name"),
     ("default_queue_type", "node.default_queue_type"),
     ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration", "node.relaxed_redeclaration"),
+    ("definitions.skip_if_unchanged", "management.skip_unchanged_definitions"),
     ("heartbeat", "limits.heartbeat_s"),
     ("management.enabled", "management.enabled"),
     ("management.path_prefix", "management.path_prefix"),
@@ -68,7 +69,7 @@ impl Translation {
         translator
             .overlays
             .pop()
-            .ok_or_else(|| "the size of the memory is unknown; set an absolute limit".to_owned())
+            .ok_or_else(|| "the total memory size is unknown; set an absolute limit".to_owned())
     }
 
     /// Checks the settings and formats them as `warren.toml`.
@@ -208,7 +209,7 @@ impl Translator {
                 && let Some(entry) = self.entries.take(&format!("{from}.relative"))?
             {
                 let share = entry.value().parse::<f64>().ok().filter(|share| (0.0..=1000.0).contains(share));
-                let share = share.ok_or_else(|| entry.invalid("a share of the memory such as 0.6"))?;
+                let share = share.ok_or_else(|| entry.invalid("a fraction of the memory such as 0.6"))?;
                 #[expect(
                     clippy::cast_possible_truncation,
                     clippy::cast_sign_loss,

@@ -160,10 +160,9 @@ impl Consumer {
     ) -> Result<(), Error> {
         if self.supply == Supply::Replies && self.credit() == 0 {
             context.request(self.channel, &Request::CountDroppedReply);
-            context.report(
-                &Condition::TransferLimitExceeded
-                    .with("a direct reply was dropped: give its link credit before the request"),
-            );
+            context.report(&Condition::TransferLimitExceeded.with(
+                "a direct reply was dropped: grant credit to the reply link before sending the request",
+            ));
             return Ok(());
         }
         self.delivered += 1;

@@ -73,7 +73,8 @@ impl Partition {
                 "it needs a queue with x-single-active-consumer, or a stream and x-stream-consumer-name"
             }
             (_, true) => {
-                "it needs manual acknowledgements, because a partition moves when its messages are settled"
+                "it needs manual acknowledgements, because a partition is reassigned only after its \
+                 messages are settled"
             }
             _ => return Ok(()),
         };

@@ -214,7 +214,7 @@ pub static SETTINGS: &[Setting] = &[
         .example("5"),
     own("x-delivery-rate", Between(1, RATE_MAX), CLASSIC_QUORUM)
         .policy("is not a valid number of deliveries")
-        .help("Deliveries per period over all consumers")
+        .help("Deliveries per period across all consumers")
         .example("200")
         .tag("rate limit"),
     own("x-tenant-delivery-rate", Between(1, RATE_MAX), CLASSIC_QUORUM)
@@ -228,11 +228,11 @@ pub static SETTINGS: &[Setting] = &[
         .example("1000"),
     own("x-delivery-burst", Between(1, RATE_MAX), CLASSIC_QUORUM)
         .policy("is not a valid number of deliveries")
-        .help("Deliveries that may follow each other at once after a pause")
+        .help("Maximum burst of deliveries after an idle period")
         .example("1"),
     own("x-max-unacked", Between(1, UNACKED_MAX), CLASSIC_QUORUM)
         .policy("is not a valid number of messages")
-        .help("Unacknowledged messages over all consumers")
+        .help("Unacknowledged messages across all consumers")
         .example("20")
         .tag("max {count} unacked"),
     own("x-producer-sequences", one_of(PRODUCER_MODES), ALL)
@@ -306,7 +306,7 @@ pub static SETTINGS: &[Setting] = &[
     own("keep-undeliverable", Bool, ALL)
         .objects(QueuesAndExchanges)
         .policy("is not a valid boolean")
-        .help("false drops messages that the broker cannot place, instead of keeping them"),
+        .help("Set to false to drop undeliverable messages instead of keeping them"),
     rabbitmq("routing-key", Text, CLASSIC_QUORUM).policy("is not a valid routing key"),
     rabbitmq("shards-per-node", NotNegative, CLASSIC_QUORUM).policy("is not a valid number of shards"),
     rabbitmq("target-group-size", AtLeastOne, QUORUM)

@@ -63,8 +63,8 @@ fn loss(object: &MatchedObject, next: Option<&Policy>) -> Option<String> {
     let (name, lost) = (&previous.name, Some(lost.join(", ")).filter(|lost| !lost.is_empty())?);
     Some(match next {
         Some(next) if next.name != *name => format!(
-            "policy '{}' replaces '{name}', so these settings are lost: {lost}. Only one policy applies to an object; \
-             repeat them to keep them.",
+            "policy '{}' replaces '{name}', so these settings are lost: {lost}. Only one policy applies to \
+             an object; to keep these settings, add them to the policy that applies.",
             next.name
         ),
         _ => format!("these settings of policy '{name}' are lost: {lost}."),
@@ -78,9 +78,14 @@ fn exclusion(policy: &Policy, object: &MatchedObject, next: Option<&Policy>) -> 
         && policy.selects(object.kind, &object.name);
     match (policy.unsupported_key(object.kind), next) {
         _ if !is_excluded => None,
-        (Some(key), _) => Some(format!("the policy does not apply, because their type does not support '{key}'.")),
+        (Some(key), _) => {
+            Some(format!("the policy does not apply, because their type does not support '{key}'."))
+        }
         (None, next) => next.map(|Policy { name, priority, .. }| {
-            format!("the policy does not apply, because '{name}' comes first. It would need a priority above {priority}.")
+            format!(
+                "the policy does not apply, because '{name}' takes precedence. It would need a priority \
+                 above {priority}."
+            )
         }),
     }
 }

@@ -283,7 +283,9 @@ fn note(
     } else if let Some(delay_ms) = exchange.waiting_queue.as_ref().and_then(|_| delay::delay_ms(headers)) {
         format!("The message waits here for {} first.", readable::duration(delay_ms))
     } else if exchange.kind == ExchangeKind::FederationUpstream && is_unmatched {
-        "The message has made its hops, or has been at the site behind this federation link.".to_owned()
+        "The message has reached max-hops, or has already passed through the broker at the other end of \
+         this federation link."
+            .to_owned()
     } else if matches!(exchange.kind, ExchangeKind::Random | ExchangeKind::LocalRandom) {
         "The exchange chooses a binding at random, so the next message may go elsewhere.".to_owned()
     } else {

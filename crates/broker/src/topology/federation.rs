@@ -74,8 +74,9 @@ impl Topology {
         };
         let Some(link) = self.vhosts_with_upstreams().into_iter().find_map(first_link) else { return Ok(()) };
         Err(precondition_failed(format!(
-            "the cluster cannot be renamed while exchange '{}' in vhost '{}' is federated, because its queue upstream is \
-             named after the cluster: first stop their publishers, and remove the policies when no message waits upstream",
+            "the cluster cannot be renamed while exchange '{}' in vhost '{}' is federated, because its \
+             upstream queue is named after the cluster: stop the publishers, let that queue drain, and \
+             remove the federation policies",
             link.object(),
             link.vhost()
         )))
@@ -254,15 +255,16 @@ impl QueueEntry {
         Some(if self.arguments.contains_key(INTERNAL_PURPOSE) {
             "The queue belongs to the federation link of another site."
         } else if self.exclusive.is_some() || self.auto_delete {
-            "The queue ends with its consumers, and would take fetched messages with it."
+            "The queue is exclusive or auto-delete, so federated messages would be lost when it is deleted."
         } else if settings.single_active_consumer || features.groups.is_some() {
-            "Consumers at two sites would not keep the order of the queue."
+            "Consumers at two sites would not preserve the message order."
         } else if features.limits != DeliveryLimits::NONE
             || features.tenants.as_ref().is_some_and(|it| it.unacked_max > 0)
         {
-            "Consumers at two sites would together exceed the limits for deliveries."
+            "Consumers at two sites would together exceed the queue's limits on deliveries."
         } else if settings.deduplication.is_some() || features.producers.is_some() {
-            "The queue would drop fetched messages whose ID or sequence number it knows."
+            "The queue would drop federated messages as duplicates if it has seen their ID or sequence \
+             number."
         } else {
             return None;
         })

@@ -316,7 +316,7 @@ impl Topology {
         let is_missing =
             self.upstreams_of(vhost, policy, LinkKind::Exchange, steps).is_empty() && !steps.is_exceeded();
         let reason =
-            "It names no upstream of its vhost. Set a parameter of the component federation-upstream.";
+            "It matches no upstream in this vhost. Define an upstream with a federation-upstream parameter.";
         is_missing.then(|| IneffectiveSetting::new(key, reason))
     }
 }

@@ -71,7 +71,7 @@ impl QueueEntry {
             "ha-mode" if self.exclusive.is_some() => "Exclusive queues are never replicated.",
             "ha-mode" if replicas.is_none() => "The node is not in a cluster.",
             "ha-params" if text(&policy.definition, "ha-mode").as_deref() != Some("exactly") => {
-                "It only gives the number for ha-mode exactly. The cluster chooses the nodes."
+                "It only sets the number of replicas for ha-mode exactly. The cluster chooses the nodes."
             }
             "ha-params" | "target-group-size" | "initial-cluster-size" => {
                 let actual = replicas.map_or(1, |nodes| if is_in_group { nodes as u64 } else { 0 });
@@ -79,7 +79,7 @@ impl QueueEntry {
                 return is_other.then(|| format!("The queue has {}.", count(actual, "replica")));
             }
             "ha-sync-mode" if word == "automatic" => return None,
-            "ha-sync-mode" | "ha-sync-batch-size" => "Replicas always synchronize by themselves.",
+            "ha-sync-mode" | "ha-sync-batch-size" => "Replicas always synchronise automatically.",
             "ha-promote-on-failure" | "ha-promote-on-shutdown" if word == "when-synced" => return None,
             "ha-promote-on-failure" | "ha-promote-on-shutdown" => {
                 "Only a replica with all confirmed messages can take over."
@@ -88,7 +88,8 @@ impl QueueEntry {
                 return None;
             }
             "queue-leader-locator" | "queue-master-locator" | "member-placement-tag" => {
-                "The cluster places replicated queues, and any other is on the node where it was declared."
+                "The cluster places replicated queues automatically; other queues stay on the node where \
+                 they were declared."
             }
             "queue-mode" if word == "default" => return None,
             "queue-mode" | "max-in-memory-length" | "max-in-memory-bytes" => {

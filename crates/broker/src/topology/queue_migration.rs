@@ -64,7 +64,7 @@ impl QueueEntry {
         let reason = match self.settings.max_priority {
             _ if !self.lacks_replicas() => return None,
             _ if self.drops_duplicates() => {
-                "it drops duplicates, and its IDs and sequence numbers cannot move".to_owned()
+                "it drops duplicates, and its message IDs and sequence numbers cannot be migrated".to_owned()
             }
             Some(max) if max > MIGRATED_PRIORITY_MAX => {
                 format!("x-max-priority is above {MIGRATED_PRIORITY_MAX}")

@@ -79,7 +79,7 @@ impl VhostParameters {
             return Ok(());
         }
         Err(precondition_failed(format!(
-            "shovel '{}' would move the messages of queue '{}' in a circle without end: choose another \
+            "shovel '{}' would move the messages of queue '{}' in an endless loop: choose another \
              destination, delete a shovel that leads back, or set src-delete-after",
             new.name(),
             source.1

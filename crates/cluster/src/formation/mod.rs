@@ -206,13 +206,7 @@ fn check_membership(known: Membership, name: &str, data_dir: &Path) -> Result<Me
         ));
     }
     let run = known.run + 1;
-    tracing::info!(
-        node = known.node,
-        name,
-        cluster = known.cluster,
-        run,
-        "restarted as a member of the cluster"
-    );
+    tracing::info!(node = name, cluster = known.cluster, run, "restarted as a member of the cluster");
     Ok(Membership { run, ..known })
 }
 
@@ -225,8 +219,8 @@ fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Resul
         return Ok(());
     }
     let problem = format!(
-        "{} is a copy of the data of node '{}' from a time when the node was running. Messages that it \
-         confirmed later may be missing",
+        "{} is a copy of the data of node '{}' that was taken while the node was running. Messages that the \
+         node confirmed later may be missing",
         data_dir.display(),
         known.name
     );
@@ -235,9 +229,9 @@ fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Resul
         return Ok(());
     }
     Err(format!(
-        "{problem}. Start it with an empty data directory while a majority of the other nodes is up: it then \
-         receives its replicas again. If no later data of this node exists and its queues without replicas \
-         are needed, start it once with --salvage while all other nodes are up"
+        "{problem}. Start the node with an empty data directory while a majority of the other nodes is up: \
+         it then receives its replicas again. If this copy is the node's newest data and you need its \
+         unreplicated queues, start it once with --salvage while all other nodes are up"
     ))
 }
 
@@ -249,7 +243,8 @@ async fn wait_for_old_lease(before_ms: u64, election_ms: u64) {
         tracing::info!(
             before_ms,
             election_ms,
-            "cluster.election_timeout_ms is shorter than before: waiting once for the previous timeout"
+            "cluster.election_timeout_ms is shorter than before: delaying this start by the previous \
+             timeout, so that old leader leases expire"
         );
         sleep(Duration::from_millis(before_ms)).await;
     }
@@ -268,8 +263,8 @@ fn other_addresses(known: &Membership, cluster: &ClusterConfig, own: &NodeAddres
 /// Builds the error for a data directory that was restored from an old copy.
 pub(crate) fn outdated_data_error(data_dir: &Path, name: &str) -> String {
     format!(
-        "{} is an outdated copy of the data of node '{name}', which would break its Raft votes. \
-         Start it with an empty data directory while a majority of the other nodes is up",
+        "{} is an outdated copy of the data of node '{name}', so the node cannot safely vote in Raft \
+         elections. Start it with an empty data directory while a majority of the other nodes is up",
         data_dir.display()
     )
 }
@@ -421,12 +416,13 @@ impl<S: SeedTransport> Formation<'_, S> {
             return tracing::warn!(
                 creator = self.creator,
                 disagreeing,
-                "not creating a cluster, because nodes expect different ones to do so: cluster.seeds must \
-                 contain the same addresses on all nodes"
+                "not creating a cluster, because the seeds disagree on which node should create it: \
+                 cluster.seeds must contain the same addresses on all nodes"
             );
         }
-        let text = "waiting for other nodes before creating a cluster: all of cluster.seeds must confirm \
-                    that none exists. Start the silent nodes, or remove them from cluster.seeds";
+        let text = "waiting for other nodes before creating a cluster: every node in cluster.seeds must \
+             confirm that no cluster exists. Start the nodes that do not respond, or remove them from \
+             cluster.seeds";
         if waited >= 2 * LOG_INTERVAL {
             tracing::warn!(silent, "{text}");
         } else {
@@ -439,8 +435,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         let cluster = Membership::format_cluster_id(number);
         tracing::info!(
             cluster,
-            node = FIRST_NODE,
-            name = self.name,
+            node = self.name,
             groups = self.cluster.groups,
             address = self.addresses.peers,
             "created a cluster; other nodes can join at this address"
@@ -536,8 +531,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         let members: Vec<_> = membership.members.iter().map(|member| member.name.as_str()).collect();
         tracing::info!(
             cluster = membership.cluster,
-            node = membership.node,
-            name = self.name,
+            node = self.name,
             seed,
             members = members.join(", "),
             "joined a cluster"
@@ -545,7 +539,7 @@ impl<S: SeedTransport> Formation<'_, S> {
         if membership.groups != self.cluster.groups {
             tracing::info!(
                 groups = membership.groups,
-                "the cluster's number of groups applies instead of cluster.groups"
+                "ignoring cluster.groups: the number of Raft groups was fixed when the cluster was created"
             );
         }
         Ok(membership)

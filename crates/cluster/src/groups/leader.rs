@@ -149,7 +149,8 @@ impl Leader {
                 tracing::warn!(
                     vhost = &*queue.vhost,
                     queue = &*queue.name,
-                    "the stream skips offsets, because its newest messages may be lost"
+                    "the stream's newest messages may have been lost: skipping ahead so that their offsets \
+                     are not reused"
                 );
             }
         }

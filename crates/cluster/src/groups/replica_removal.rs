@@ -35,7 +35,10 @@ impl GroupTask {
         if self.removal.is_some() || self.awaits_rescue() || self.raft.group.begin_restore().is_err() {
             return;
         }
-        tracing::info!(group = self.raft.number(), "removed from the group: deleting the local replica");
+        tracing::info!(
+            group = self.raft.number(),
+            "this node was removed from the Raft group: deleting the local replica"
+        );
         self.removal = Some(RemovalState::AwaitsStore);
         self.give_up_replica(None, SnapshotEvent::Removal(RemovalStep::MarkerStored));
     }

@@ -143,24 +143,24 @@ impl GroupTask {
                 vhost,
                 queue,
                 group,
-                "messages of a queue with one replica are unreadable, so its delivery stops there: restart with \
-                 --salvage to drop only them, or purge or delete the queue"
+                "messages of a queue with one replica are unreadable, so delivery stops at the first of \
+                 them: restart with --salvage to drop only these messages, or purge or delete the queue"
             );
         } else if self.is_elected() && !has_successor {
             tracing::error!(
                 vhost,
                 queue,
                 group,
-                "messages of a queue are unreadable and no intact replica is reachable, so its delivery stops there: \
-                 start the missing nodes. If all replicas are damaged, try another with `warren cluster transfer`, or \
-                 purge the queue"
+                "messages of a queue are unreadable and no intact replica is reachable, so delivery stops \
+                 at the first of them: start the nodes that are down. If all replicas are damaged, make \
+                 another replica the leader with `warren cluster transfer`, or purge the queue"
             );
         } else {
             tracing::error!(
                 vhost,
                 queue,
                 group,
-                "messages of a queue are unreadable: the other replicas have them"
+                "messages of a queue are unreadable on this node: the other replicas still have them"
             );
         }
         if has_successor && let Stage::Leader(leader) = &mut self.stage {
@@ -336,8 +336,8 @@ impl GroupTask {
         }
         tracing::warn!(
             group = self.raft.number(),
-            "the disk has no room for a replica, so its group has one copy less: add disk space or a node, or consume \
-             messages; the leader will try again"
+            "not enough disk space to receive a replica, so the Raft group is one replica short: add disk \
+             space or a node, or consume messages; the leader will retry"
         );
         if let Some(incoming) = self.snapshots.transfers.take_incoming(id) {
             incoming.refuse(&self.raft);

@@ -224,7 +224,8 @@ async fn write_broken_queues(
     };
     tracing::error!(
         reason,
-        "the log cannot be shortened, because a stopped queue needs it: export and delete the queue"
+        "the write-ahead log cannot be truncated, because a stopped queue still needs it: export and delete \
+         the queue"
     );
     false
 }

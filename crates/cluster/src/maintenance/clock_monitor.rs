@@ -23,7 +23,7 @@ pub async fn run(clock: Clock, queues: Arc<QueueMailboxes>, shutdown: Shutdown) 
         match clock.follow() {
             Some(ClockChange::Set(by_ms)) => {
                 let seconds = by_ms as f64 / 1000.0;
-                tracing::info!(seconds, "the system clock was set: times to live and delays do not change");
+                tracing::info!(seconds, "the system clock was changed: TTLs and delays are not affected");
             }
             Some(ClockChange::Suspended(for_ms)) => {
                 tracing::info!(seconds = for_ms / 1000, "the machine was suspended");

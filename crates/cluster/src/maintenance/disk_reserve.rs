@@ -43,8 +43,8 @@ pub fn release_if_needed(config: &Config) {
     if free_bytes < needed_bytes(config, log_bytes) && fs::remove_file(path(config)).is_ok() {
         tracing::warn!(
             free_bytes,
-            "the disk is full: starting with the space of the file RESERVE; consume, purge or delete queues, or \
-             free other space on the disk"
+            "the disk is full: deleted the file RESERVE so that the node can start; consume, purge or \
+             delete queues, or free other space on the disk"
         );
     }
 }

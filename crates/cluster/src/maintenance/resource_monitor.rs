@@ -73,7 +73,7 @@ impl ResourceMonitor {
             tracing::info!(
                 limit_bytes,
                 machine_bytes,
-                "memory limit set: the memory alarm begins at limit_bytes"
+                "memory limit set: the memory alarm is raised at limit_bytes"
             );
             self.memory_limit_bytes = limit_bytes;
         }
@@ -133,7 +133,7 @@ impl ResourceMonitor {
                 %user,
                 bytes,
                 bytes_max,
-                "low on memory for {what}: closing a connection of the user with most of them"
+                "low on memory for {what}: closing a connection of the user who holds the most"
             );
             let text = format!("low on memory, and this connection uses {bytes} bytes for {what}");
             let error = AmqpError::connection(ReplyCode::ResourceError, text);
@@ -212,7 +212,10 @@ impl ResourceMonitor {
         let maintain = move || disk_reserve::maintain(&shared.config, spare_bytes, log_bytes);
         if let Ok(Err(error)) = task::spawn_blocking(maintain).await {
             self.has_reserve_failed = error.kind() != io::ErrorKind::StorageFull;
-            tracing::warn!(%error, "cannot create the file RESERVE: a start on a full disk may fail");
+            tracing::warn!(
+                %error,
+                "cannot create the file RESERVE: the node may fail to start if the disk is full"
+            );
         }
     }
 

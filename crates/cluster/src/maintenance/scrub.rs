@@ -97,8 +97,8 @@ impl Passes {
                 Ok(None) => return Some(()),
                 Err(error) if error.is_damage() => tracing::error!(
                     %error,
-                    "scrubbing has found damage in the log: a checkpoint replaces the segment without a loss; \
-                     check the disk"
+                    "scrubbing has found damage in the write-ahead log: a checkpoint will replace the \
+                     segment without data loss; check the disk"
                 ),
                 Err(error) => warn_of_failure(&error),
             }
@@ -109,7 +109,11 @@ impl Passes {
         match self.store.verify_rows() {
             Ok(()) => self.rows.present = 0,
             Err(error) if error.is_damage() => {
-                tracing::error!(%error, "scrubbing has found damage that the next start will find too; check the disk");
+                tracing::error!(
+                    %error,
+                    "scrubbing has found damage in the cold store that will also affect the next start; \
+                     check the disk"
+                );
                 self.rows = DamageCount { present: 1, found: self.rows.found + 1 - self.rows.present };
                 restart_for_repair(
                     &self.shared.config,

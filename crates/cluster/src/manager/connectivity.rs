@@ -72,10 +72,13 @@ impl Connectivity {
         if self.has_reached_all {
             tracing::warn!(
                 ?reachable,
-                "lost connections to other nodes: transferring leadership to better connected ones"
+                "lost connections to other nodes: transferring leadership to better-connected nodes"
             );
         } else {
-            tracing::info!(?reachable, "not connected to all nodes yet: better connected ones lead");
+            tracing::info!(
+                ?reachable,
+                "not connected to all nodes yet: leaving leadership to better-connected nodes"
+            );
         }
         is_outdone
     }

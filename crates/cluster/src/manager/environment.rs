@@ -53,8 +53,8 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn set_linked_nodes(&self, nodes: &KnownNodes);
     /// Stores the members for the next start.
     fn save_members(&self, members: Vec<KnownMember>);
-    /// Returns the number of durable queues that exist only on that node.
-    fn unreplicated_queues(&self, node: NodeId) -> u64;
+    /// Returns the durable queues that exist only on that node, each as in `queue 'orders' in vhost '/'`.
+    fn unreplicated_queues(&self, node: NodeId) -> Vec<String>;
     /// Returns the number of queues on this node whose messages have not all been transferred to their
     /// successors.
     fn unmigrated_queues(&self) -> impl Future<Output = u64> + Send;

@@ -70,7 +70,7 @@ impl<E: Environment> MemberChanges<E> {
             )));
         }
         if let Some((node, known)) = same_name {
-            let queues = self.local.environment.unreplicated_queues(*node);
+            let queues = self.local.environment.unreplicated_queues(*node).len();
             if queues > 0 {
                 return Err(Rejection::permanent(format!(
                     "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
@@ -95,9 +95,9 @@ impl<E: Environment> MemberChanges<E> {
         }
         if self.local.environment.next_node() >= NODES_MAX {
             return Err(Rejection::permanent(format!(
-                "the cluster cannot add more nodes: all {} node IDs are used up, one by each node that \
-                 joined or lost its disk. Create a new cluster and copy the definitions (warren export, \
-                 warren import)",
+                "the cluster cannot add more nodes: all {} node IDs are used up (every join takes a new ID, \
+                 even after a disk replacement). Create a new cluster and copy the definitions (warren \
+                 export, warren import)",
                 NODES_MAX - 1
             )));
         }
@@ -115,13 +115,15 @@ impl<E: Environment> MemberChanges<E> {
         let node = node.ok_or_else(|| Rejection::temporary("the cluster assigned no node ID"))?;
         self.remember_token(joining_node.token, node);
         tracing::info!(
-            node,
-            name = joining_node.name,
+            node = joining_node.name,
             address = joining_node.peer_address,
             "node joined the cluster"
         );
-        if let Some(replaced) = replaced {
-            tracing::info!(node, replaced, "the node replaces a member with the same name that is down");
+        if replaced.is_some() {
+            tracing::info!(
+                node = joining_node.name,
+                "the new node replaces a member that has the same name and is down"
+            );
         }
         Ok(self.join_answer(node))
     }
@@ -168,10 +170,10 @@ impl<E: Environment> MemberChanges<E> {
                 known.name
             )));
         }
-        let check_queues = || match self.local.environment.unreplicated_queues(node) {
+        let check_queues = || match self.local.environment.unreplicated_queues(node).len() {
             queues if queues > 0 && !force => Err(Rejection::permanent(format!(
                 "{name} has {queues} queues without replicas on other nodes; they would be lost. Delete \
-                 them, replicate them by a policy with ha-mode, or use --force"
+                 them, replicate them with a policy with ha-mode, or use --force"
             ))),
             _ => Ok(()),
         };
@@ -182,7 +184,7 @@ impl<E: Environment> MemberChanges<E> {
             self.propose(MetadataCommand::SetLeaving { node, is_leaving: known.is_leaving }).await?;
             return Err(rejection);
         }
-        tracing::info!(node, "node is leaving the cluster: moving its replicas to other nodes");
+        tracing::info!(node = known.name, "node is leaving the cluster: moving its replicas to other nodes");
         Ok(AdminResponse::Done(format!(
             "{name} will leave the cluster when its data has been moved to other nodes"
         )))
@@ -209,17 +211,12 @@ impl<E: Environment> MemberChanges<E> {
         let queues = self.local.environment.unreplicated_queues(node);
         self.propose(MetadataCommand::RemoveMember { node }).await?;
         tracing::info!(
-            node,
-            name = known.name,
-            deleted_queues = queues,
+            node = known.name,
             "node removed from the cluster: recreating its replicas on other nodes"
         );
-        let deleted = match queues {
-            0 => String::new(),
-            queues => format!("; {queues} durable queues without other replicas were deleted"),
-        };
+        let deleted = report_deleted(&queues);
         Ok(AdminResponse::Done(format!(
-            "{name} was removed; its replicas are being recreated on other nodes{deleted}"
+            "{name} was removed; its replicas are being recreated on other nodes.{deleted}"
         )))
     }
 
@@ -242,11 +239,12 @@ impl<E: Environment> MemberChanges<E> {
     /// Removes a leaving node that has no data left, and notifies it. The planner calls this repeatedly until
     /// it succeeds. `queues` is the number of its queues that are not migrated yet.
     pub(super) async fn finish_leave(&self, node: NodeId, queues: u64) {
+        let name = self.local.environment.members().get(&node).map(|known| known.name.clone());
         let was_logged = self.logged_unmigrated.swap(queues, Ordering::Relaxed) == queues;
         if queues > 0 {
             if !was_logged {
                 tracing::info!(
-                    node,
+                    node = name,
                     queues,
                     "leaving node still has messages that are being moved to replicated queues"
                 );
@@ -255,13 +253,13 @@ impl<E: Environment> MemberChanges<E> {
         }
         match self.local.environment.propose(MetadataCommand::RemoveMember { node }).await {
             Ok(_) => {
-                tracing::info!(node, "node left the cluster");
+                tracing::info!(node = name, "node left the cluster");
                 if let Err(problem) = self.local.environment.ask(node, &AdminRequest::Removed).await {
                     tracing::debug!(node, error = %problem, "the removed node will find out by asking, or has stopped already");
                 }
             }
             Err(problem) => {
-                tracing::warn!(node, error = %problem, "cannot remove a leaving node yet; trying again");
+                tracing::warn!(node = name, error = %problem, "cannot remove a leaving node yet; trying again");
             }
         }
     }
@@ -282,14 +280,31 @@ fn check_majorities_without(
         if voters.clone().filter(|voter| remains(voter.node)).count() <= voters.count() / 2 {
             // Temporary, because the group may only be electing a leader.
             return Err(Rejection::temporary(format!(
-                "{} cannot be removed or replaced now: group {} has no leader or needs it for a majority. \
-                 Start the nodes that are down with their data, and try again. If they are lost for good, \
-                 give up the queues of this group with `warren cluster forget --force`, or stop all nodes but \
-                 one and use: warren cluster continue-alone",
+                "{} cannot be removed or replaced now: group {} has no leader or needs this node for a \
+                 majority. Start the nodes that are down with their data, and try again. If they are lost \
+                 for good, give up the queues of this group with `warren cluster forget --force`, or stop \
+                 all nodes but one and use: warren cluster continue-alone",
                 describe_node(known),
                 group.group
             )));
         }
     }
     Ok(())
+}
+
+/// Logs the unreplicated queues that were deleted with their node, and returns a sentence for the operator, who must declare
+/// or restore them.
+pub(super) fn report_deleted(queues: &[String]) -> String {
+    const NAMED_MAX: usize = 10;
+    for queue in queues {
+        tracing::warn!("{queue} is deleted, because its only node was removed from the cluster");
+    }
+    let named = queues[..queues.len().min(NAMED_MAX)].join(", ");
+    match queues.len() {
+        0 => String::new(),
+        1..=NAMED_MAX => format!(" These unreplicated queues were deleted: {named}."),
+        count => {
+            format!(" {count} unreplicated queues were deleted, among them {named}. The log names them all.")
+        }
+    }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use warren_broker::arguments::describe_object;
 use warren_broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
 use warren_broker::queue::QueueCounts;
 use warren_broker::topology::QueueEntry;
@@ -36,7 +37,7 @@ use crate::upgrade::{self, NodeVersions};
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) const NO_LINK: &str = "there is no link to the node";
+pub(super) const NO_LINK: &str = "there is no connection to the node";
 pub(super) const NO_ANSWER: &str = "no answer in time";
 
 /// Stops the node with an error.
@@ -211,7 +212,7 @@ impl Environment for NodeEnvironment {
         drop(self.update_membership_file(|membership| membership.members = members));
     }
 
-    fn unreplicated_queues(&self, node: NodeId) -> u64 {
+    fn unreplicated_queues(&self, node: NodeId) -> Vec<String> {
         let home = Home::Node(node);
         let topology = self.shared.topology();
         // Remaining messages of migrated queues are counted by `unmigrated_queues`.
@@ -219,7 +220,8 @@ impl Environment for NodeEnvironment {
             topology.successor_of(queue.id).is_some_and(|it| !it.awaits_older_messages())
         };
         let is_needed = |queue: &&Arc<QueueEntry>| queue.durable && queue.home == home && !is_migrated(queue);
-        topology.all_queues().iter().filter(is_needed).count() as u64
+        let describe = |queue: &Arc<QueueEntry>| describe_object("queue", &queue.name, &queue.vhost);
+        topology.all_queues().iter().filter(is_needed).map(describe).collect()
     }
 
     async fn unmigrated_queues(&self) -> u64 {
@@ -311,7 +313,7 @@ impl Environment for NodeEnvironment {
         match timeout(REQUEST_TIMEOUT, answer).await {
             Ok(Ok(Ok(answer))) => Ok(answer),
             Ok(Ok(Err(error))) => Err(error.text),
-            Ok(Err(_)) | Err(_) => Err("no majority of the nodes has agreed in time; try again".to_owned()),
+            Ok(Err(_)) | Err(_) => Err("timed out waiting for a majority of the nodes; try again".to_owned()),
         }
     }
 
@@ -325,8 +327,8 @@ impl Environment for NodeEnvironment {
         let data_dir = self.shared.config.node.data_dir.display();
         let _ = self.update_membership_file(|membership| membership.has_left = true).await;
         (self.fail)(&format!(
-            "node '{}' was removed from its cluster, and its replicas were recreated on other nodes. \
-             To add it again, start it with an empty data directory instead of {data_dir}",
+            "node '{}' was removed from its cluster. To add it again, start it with an empty data directory \
+             instead of {data_dir}",
             own.name
         ));
     }
@@ -397,7 +399,7 @@ mod tests {
         let before = tokio::time::Instant::now();
         assert_eq!(
             environment.ask(2, &AdminRequest::Report).await,
-            Err("there is no link to the node".to_owned())
+            Err("there is no connection to the node".to_owned())
         );
         assert_eq!(before.elapsed(), Duration::ZERO);
     }

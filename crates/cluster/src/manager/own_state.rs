@@ -38,8 +38,8 @@ impl<E: Environment> Manager<E> {
             if capacity.is_limited_by_zones() && !was_limited_by_zones {
                 tracing::warn!(
                     replicas = capacity.replicas(0),
-                    "queues have fewer replicas than cluster.replicas, because more would not survive the loss \
-                     of the largest zone; add nodes to the other zones"
+                    "queues have fewer replicas than cluster.replicas, because with more replicas, losing \
+                     the largest zone would cost them their majority; add nodes to the other zones"
                 );
             }
             was_limited_by_zones = capacity.is_limited_by_zones();
@@ -68,12 +68,13 @@ impl<E: Environment> Manager<E> {
         if is_slow {
             tracing::warn!(
                 delay_ms = self.local.environment.disk_delay_ms(),
-                "the disk of this node is much slower than those of the others: moving its leaders to them. \
-                 Look for other users of the disk, or replace it"
+                "the disk of this node is much slower than those of the other nodes: transferring \
+                 leadership to them. Check for other processes that use the disk, or replace it"
             );
         } else {
             tracing::info!(
-                "the disk of this node is no longer slower than the others: it leads groups again"
+                "the disk of this node is no longer slower than those of the other nodes: the node can lead \
+                 Raft groups again"
             );
         }
         self.wake();

@@ -149,6 +149,7 @@ impl<E: Environment> Manager<E> {
             (
                 node,
                 NodeView {
+                    name: known.name,
                     is_up: report.is_some(),
                     intent,
                     placement: known.placement,
@@ -217,8 +218,9 @@ impl<E: Environment> Manager<E> {
             AdminRequest::HandOverLeadership { group, to } => {
                 if !self.local.may_hand_over_to(self.report_of(to).await.as_ref()) {
                     return AdminResponse::retry_later(format!(
-                        "{} keeps group {group}, because {} is not connected to all running nodes and would \
-                         cut off their clients; try again, and check the network between the nodes if this lasts",
+                        "node '{}' remains the leader of group {group}, because {} is not connected to all \
+                         running nodes and would cut off their clients; try again, and check the network \
+                         between the nodes if this persists",
                         self.local.own.name,
                         self.local.describe(to)
                     ));

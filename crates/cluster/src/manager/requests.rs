@@ -118,7 +118,7 @@ impl<E: Environment> Manager<E> {
     pub(super) async fn forward(&self, to: NodeId, request: &AdminRequest) -> AdminResponse {
         self.local.environment.ask(to, request).await.unwrap_or_else(|problem| {
             AdminResponse::retry_later(format!(
-                "{} is responsible but does not respond: {problem}",
+                "{} must handle this request but does not respond: {problem}",
                 self.local.describe(to)
             ))
         })
@@ -195,8 +195,8 @@ impl<E: Environment> Manager<E> {
                  Its connections are closed within 10 s"
             )),
             remaining => AdminResponse::Done(format!(
-                "{name} still leads {remaining} groups, because no other member is in sync, not drained, and \
-                 connected to all running nodes; it transfers them as soon as one is"
+                "{name} still leads {remaining} groups, because no other member is in sync, not drained, \
+                 and connected to all running nodes; it transfers leadership as soon as a member qualifies"
             )),
         }
     }

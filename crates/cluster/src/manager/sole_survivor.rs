@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use warren_broker::ids::METADATA_GROUP;
 
 use super::local_node::LocalNode;
+use super::membership::report_deleted;
 use super::{Environment, describe_node};
 use crate::manager::admin_requests::AdminResponse;
 use crate::metadata_command::MetadataCommand;
@@ -28,8 +29,8 @@ impl<E: Environment> LocalNode<E> {
         }
         if !up.is_empty() {
             return AdminResponse::reject(format!(
-                "only one node can continue alone, but others are up, too: {}. Choose the one with the latest \
-                 data and stop the others",
+                "only one node can continue alone, but other nodes are also up: {}. Choose the node with \
+                 the latest data and stop the others",
                 up.join(", ")
             ));
         }
@@ -55,9 +56,9 @@ impl<E: Environment> LocalNode<E> {
         }
         let queues = self.environment.replicated_queues();
         let emptied = queues.iter().filter(|queue| empty_groups.contains(&queue.group)).count();
-        let mut deleted = 0;
+        let mut deleted = String::new();
         for (node, known) in &others {
-            deleted += self.environment.unreplicated_queues(*node);
+            let queues = self.environment.unreplicated_queues(*node);
             if let Err(problem) =
                 self.environment.propose(MetadataCommand::RemoveMember { node: *node }).await
             {
@@ -66,14 +67,14 @@ impl<E: Environment> LocalNode<E> {
                     known.name
                 ));
             }
+            deleted += &report_deleted(&queues);
         }
         let names: Vec<_> = others.values().map(describe_node).collect();
         let names = names.join(", ");
-        tracing::warn!(removed = names, emptied, deleted, "continuing alone with the data of this node");
+        tracing::warn!(removed = names, emptied, "continuing alone with the data of this node");
         AdminResponse::Done(format!(
             "{} continues alone. Messages and changes that it had not received are lost. {emptied} replicated \
-             queues had no replica here and are empty; {deleted} durable queues of other nodes were deleted. \
-             Never start {names} with their old data",
+             queues had no replica here and are empty.{deleted} Never start {names} with their old data",
             self.own.name
         ))
     }

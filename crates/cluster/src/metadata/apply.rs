@@ -158,8 +158,8 @@ impl MetadataGroup {
     fn report_panic(&mut self, PanickedEntry { place, reason }: PanickedEntry) {
         let (index, position) = place;
         let reason = format!(
-            "{reason}, at entry 0:{index}, which is undone; its command is refused as soon as a majority of the nodes has \
-             failed at it too"
+            "{reason}, at entry 0:{index}, which was rolled back; the command will be refused once it has \
+             failed on a majority of the nodes"
         );
         self.shared.stopped_parts.add_group(METADATA_GROUP, &reason);
         self.refusals.wait_for_majority(place);
@@ -178,15 +178,15 @@ impl MetadataGroup {
             tracing::info!(
                 vhost,
                 queue = name,
-                "the node that had a transient queue before its migration is gone; the queue continues with all \
-                 messages that were migrated"
+                "the original node of a transient queue was lost during the queue's migration; the queue \
+                 keeps the messages that were already migrated"
             );
         } else {
             tracing::info!(
                 vhost,
                 queue = name,
-                "an exclusive or transient queue was deleted with its node, and so were its messages: to keep them, \
-                 declare a durable queue or replicate it"
+                "an exclusive or transient queue and its messages were deleted, because its node went down \
+                 or restarted: to keep such messages, declare a durable queue or replicate it"
             );
         }
     }
@@ -201,7 +201,8 @@ impl MetadataGroup {
         if !self.refusals.refused_in(index).is_empty() {
             tracing::warn!(
                 index,
-                "a majority has refused the command that has panicked, and group 0 continues"
+                "a majority of the nodes refused the command that caused a panic; the metadata group (group \
+                 0) continues"
             );
         }
         self.state = state;

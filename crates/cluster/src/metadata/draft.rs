@@ -22,6 +22,7 @@ pub(super) fn apply_policies(draft: &mut Topology, outcomes: &[&Outcome]) -> Vec
 /// panic, which may differ between nodes.
 pub(super) fn refusal() -> AmqpError {
     precondition_failed(
-        "the command was undone because of an internal error of the broker; its log has the details, please report them",
+        "the command was rolled back because of an internal error; please report it with the details from \
+         the broker's log",
     )
 }

@@ -222,14 +222,14 @@ impl MetadataTask {
 
     /// Reports a panic in a command. `deleted` is the queue that it was to delete.
     fn refuse(&self, deleted: Option<QueueId>, reason: &str) -> AmqpError {
-        tracing::error!(reason, "a declaration has failed because of an internal error, and is undone");
+        tracing::error!(reason, "a declaration has failed because of an internal error, and was rolled back");
         let topology = self.shared.topology();
         if let Some(queue) = deleted.and_then(|id| topology.queue_by_id(id)) {
             // The queue's shard has deleted it already, and would confirm messages for it without storing them.
             self.shared.stopped_parts.add_queue(
                 queue,
                 QueueStop::Intact,
-                &format!("{reason}, in its deletion"),
+                &format!("{reason}, while the queue was being deleted"),
             );
         }
         draft::refusal()

@@ -60,7 +60,7 @@ impl NodeMonitor {
         self.down_at_ms.retain(|&node, at_ms| {
             let is_due = *at_ms <= now_ms;
             if let Some(member) = members.nodes.get(&node).filter(|member| is_due && member.is_up) {
-                tracing::warn!(node, name = member.name, "node does not respond: declaring it down");
+                tracing::warn!(node = member.name, "node does not respond: declaring it down");
                 commands.push(MetadataCommand::NodeDown { node, run: member.run });
             }
             !is_due

@@ -135,9 +135,9 @@ impl MetadataGroup {
                 queues = queues.len(),
                 vhost = &*first.vhost,
                 queue = &*first.name,
-                "the other nodes have lost committed declarations and lack queues of this node, which therefore serves no \
-                 clients. It saves its messages in the folder `rescued`: follow \"Older copies of a disk\" in the \
-                 guide to clusters"
+                "the other nodes have lost committed declarations and no longer know some queues of this \
+                 node, so this node serves no clients. It saves its messages in the folder `rescued`: follow \
+                 \"Older copies of a disk\" in docs/guides/clusters.md"
             );
             self.cluster.rescue_node();
         }

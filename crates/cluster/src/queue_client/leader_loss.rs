@@ -97,7 +97,10 @@ impl LeaderLoss {
             return;
         }
         self.has_alarm = true;
-        tracing::warn!(home = ?self.home, "no majority: the publishers of this group's queues are blocked");
+        tracing::warn!(
+            home = ?self.home,
+            "no majority: publishers to the queues of this Raft group are blocked"
+        );
         resources.alarms.missing_majorities.begin_wait(Majority::Queues(mailbox));
         // Publishers that wait for confirms may send nothing more and would otherwise not notice the alarm.
         let publisher = |pending: &PendingRequest| match &pending.reply {

@@ -80,7 +80,7 @@ async fn serve(context: &LinkContext, stream: Stream, hello: &Hello, address: So
         return;
     }
     let name = &hello.from.name;
-    tracing::info!(node = peer.node, name, %address, version = hello.version, "link established");
+    tracing::info!(node = name, %address, version = hello.version, "link established");
     let reason = connection.run(context, &peer, stream).await;
     peer.log_lost_link(name, &reason);
 }
@@ -95,9 +95,9 @@ fn log_refusal(last_refusal: &LastRefusal, address: SocketAddr, problem: &LinkEr
     }
     let since = previous.map_or(now, |previous| previous.since);
     if problem.is_transient() && now - since < LOG_INTERVAL {
-        tracing::info!(peer = %address, error = %problem, "connection of a node rejected for now");
+        tracing::info!(peer = %address, error = %problem, "connection from a node rejected temporarily");
     } else {
-        tracing::warn!(peer = %address, error = %problem, "connection of a node rejected");
+        tracing::warn!(peer = %address, error = %problem, "connection from a node rejected");
     }
     *last_refusal = Some(LoggedRefusal { text, since, logged_at: now });
 }

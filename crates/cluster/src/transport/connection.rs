@@ -269,13 +269,13 @@ impl Connection {
                 context.incoming.responsiveness_changed();
             }
             if silence >= context.options.link_timeout {
-                return Err(Error::new(ErrorKind::TimedOut, "the node has sent nothing for too long"));
+                return Err(Error::new(ErrorKind::TimedOut, "timed out waiting for data from the node"));
             }
         }
     }
 
     fn end_reason(&self) -> Error {
-        Error::other(self.reason.get().copied().unwrap_or("the link is replaced"))
+        Error::other(self.reason.get().copied().unwrap_or("the link was replaced by a new connection"))
     }
 }
 

@@ -75,7 +75,7 @@ async fn connect_once(context: &Arc<LinkContext>, peer: &Peer) -> Result<(), Lin
     }
     let connection = Connection::new();
     if peer.up(&connection, other.run, attempt, &*context.incoming) {
-        tracing::info!(node = peer.node, name = other.name, address, "link established");
+        tracing::info!(node = other.name, address, "link established");
         let reason = connection.run(context, peer, stream).await;
         peer.log_lost_link(&other.name, &reason);
     }
@@ -89,12 +89,12 @@ fn log_failure(peer: &Peer, problem: &LinkError, last: &mut Option<ConnectFailur
     let is_new = known.is_none();
     let mut failure =
         known.unwrap_or_else(|| ConnectFailure { text, since: Instant::now(), is_warned: false });
-    let (node, address) = (peer.node, peer.address());
+    let address = peer.address();
     if !failure.is_warned && (!problem.is_transient() || failure.since.elapsed() >= WARNING_DELAY) {
         failure.is_warned = true;
-        tracing::warn!(node, address, error = %problem, "cannot connect to a node; trying again");
+        tracing::warn!(address, error = %problem, "cannot connect to a node; trying again");
     } else if is_new {
-        tracing::info!(node, address, error = %problem, "cannot connect to a node yet; trying again");
+        tracing::info!(address, error = %problem, "cannot connect to a node yet; trying again");
     }
     *last = Some(failure);
 }

@@ -196,7 +196,7 @@ fn check_cluster(
         return Ok(());
     }
     Err(HandshakeError(format!(
-        "node {} belongs to the cluster \"{}\", node {} to the cluster \"{}\"",
+        "node '{}' belongs to the cluster \"{}\", but node '{}' belongs to the cluster \"{}\"",
         dialer.name, dialer.cluster, acceptor.name, acceptor.cluster
     )))
 }
@@ -238,7 +238,8 @@ fn frame_content(frame: &[u8], kind: u8) -> Result<&[u8], HandshakeError> {
     }
     if u16::from_le_bytes([*low, *high]) != versions::REVISION {
         return Err(HandshakeError(
-            "the other node runs a development build with other formats; install the same build on all nodes"
+            "the other node runs a development build with incompatible formats; install the same build on \
+             all nodes"
                 .to_owned(),
         ));
     }
@@ -344,7 +345,9 @@ mod tests {
     fn a_build_with_other_formats_is_refused() {
         let mut frame = hello("old").encode();
         frame[..VERSION_OFFSET].copy_from_slice(b"WARRENPL");
-        assert!(Hello::decode(&frame).unwrap_err().0.contains("a development build with other formats"));
+        assert!(
+            Hello::decode(&frame).unwrap_err().0.contains("a development build with incompatible formats")
+        );
     }
 
     #[test]

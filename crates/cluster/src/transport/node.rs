@@ -57,9 +57,13 @@ impl Peer {
 
     pub(super) fn log_lost_link(&self, name: &str, reason: &std::io::Error) {
         if self.is_parting.load(Ordering::Relaxed) {
-            tracing::info!(node = self.node, name, %reason, "link ended, because a node leaves the cluster");
+            tracing::info!(
+                node = name,
+                %reason,
+                "link closed, because a node is leaving the cluster"
+            );
         } else {
-            tracing::warn!(node = self.node, name, %reason, "link lost");
+            tracing::warn!(node = name, %reason, "link lost");
         }
     }
 
@@ -73,8 +77,9 @@ impl Peer {
         let known = self.known_run.load(Ordering::Acquire);
         (run < known).then(|| {
             format!(
-                "node '{name}' is in run {run} but was already in run {known}: its data directory is outdated. \
-                 Start it with an empty one while a majority of the other nodes is up"
+                "node '{name}' reports start number {run}, but the cluster has already seen start number \
+                 {known}: its data directory is outdated. Start it with an empty data directory while a \
+                 majority of the other nodes is up"
             )
         })
     }

@@ -51,5 +51,7 @@ pub(super) async fn run_handshake<T>(
     handshake: impl Future<Output = Result<T, LinkError>>,
 ) -> Result<T, LinkError> {
     let finished = slot.run(pin!(handshake)).await;
-    finished.unwrap_or_else(|| Err(LinkError::Other("too many connections wait for a handshake".to_owned())))
+    finished.unwrap_or_else(|| {
+        Err(LinkError::Other("too many connections are waiting for a handshake".to_owned()))
+    })
 }

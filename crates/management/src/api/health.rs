@@ -113,7 +113,7 @@ async fn storage(caller: Caller) -> Response {
     let damaged: Vec<_> = nodes.iter().filter(|node| node.storage.damaged_places > 0).collect();
     let names: Vec<_> = damaged.iter().map(|node| node.name.as_str()).collect();
     let reason = format!(
-        "Stored data is damaged on {}; the log there names the place and the remedy",
+        "Stored data is damaged on {}; the node's log names the damaged place and the remedy",
         names.join(", ")
     );
     let fields =

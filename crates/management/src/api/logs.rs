@@ -16,7 +16,7 @@ pub(super) fn routes() -> Router<Api> {
 /// Only administrators may read the log, because it names users and objects of all vhosts.
 async fn lines(State(api): State<Api>, _: Administrator, parameters: Parameters) -> ApiResult {
     let after = parameters.get("after").map_or(Ok(0), str::parse);
-    let after = after.map_err(|_| ApiError::bad_request("after should be the ID of a line"))?;
+    let after = after.map_err(|_| ApiError::bad_request("'after' must be the ID of a log line"))?;
     Ok(reply::json(&json!({"node": api.config.node.name, "lines": logging(&api)?.output.lines_after(after)})))
 }
 
@@ -39,7 +39,9 @@ async fn put(State(api): State<Api>, caller: Administrator, body: Body) -> ApiRe
 }
 
 fn logging(api: &Api) -> Result<&Logging, ApiError> {
-    api.control.logging().ok_or_else(|| ApiError::not_found("this process gives no access to its log"))
+    api.control
+        .logging()
+        .ok_or_else(|| ApiError::not_found("the log of this process is not available through the HTTP API"))
 }
 
 fn response(api: &Api, logging: &Logging) -> Response {

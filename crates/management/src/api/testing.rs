@@ -44,7 +44,8 @@ async fn advance(Extension(broker): Extension<TestBroker>, caller: Administrator
         Ok(()) => Ok(reply::json(&json!({"now_ms": now_ms}))),
         Err(error @ AdvanceError::TooManySteps { advanced_ms }) => {
             let reason = format!(
-                "{error}, at {}: advance by less, or end the work that repeats, such as a cycle of dead letters",
+                "{error}, at {}: advance by a shorter time, or stop the recurring work, such as a \
+                 dead-letter cycle",
                 time_text(now_ms)
             );
             let body =
@@ -68,7 +69,7 @@ async fn reset(
     let import = definitions::import(&api.control, &broker.initial, None, Mode::Import, None);
     let report = broker.testing.reset(&users, import).await?.map_err(ApiError::unavailable)?;
     if let Some(object) = report.failed().next() {
-        return Err(ApiError::unavailable(format!("the reset is incomplete, repeat it: {object}")));
+        return Err(ApiError::unavailable(format!("the reset is incomplete and must be repeated: {object}")));
     }
     api.control.cluster().run(ClusterCommand::Drain { node: None, on: false }).await?;
     if let Some(logging) = api.control.logging() {

@@ -7,8 +7,12 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
 use tokio::task::JoinHandle;
+use warren_broker::topology::Command;
+use warren_config::Config;
 use warren_platform::task;
 use warren_server::{Control, ControlError};
 
@@ -18,21 +22,26 @@ use super::step::ImportStep;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The global parameter with the hash of the files of the last complete import. RabbitMQ uses the same name.
+const HASH_PARAMETER: &str = "imported_definition_hash";
+
 /// Imports the files and logs the results. Returns as soon as the node may accept clients, with the task of the import
 /// unless that has ended. A node of a cluster may start long before the others, and accepts clients at once.
 #[expect(clippy::disallowed_methods, reason = "the import may wait while the node serves clients")]
-pub async fn import_at_start(
-    control: Control,
-    files: Vec<Value>,
-    is_cluster: bool,
-) -> Option<JoinHandle<()>> {
-    tracing::info!("importing the definitions of management.load_definitions");
-    let mut import = StartImport { control, postponed: Vec::new(), report: ImportReport::default() };
-    if is_cluster {
+pub async fn import_at_start(control: Control, files: Vec<Value>, config: &Config) -> Option<JoinHandle<()>> {
+    let hash = config.skips_unchanged_definitions.then(|| hash_of(&files));
+    let report = ImportReport::default();
+    let mut import = StartImport { control, hash, has_failed: false, postponed: Vec::new(), report };
+    if config.cluster.is_some() {
         return Some(task::spawn(async move {
-            import.import_files(files).await;
-            import.finish().await;
+            if !import.may_skip().await {
+                import.import_files(files).await;
+                import.finish().await;
+            }
         }));
+    }
+    if import.may_skip().await {
+        return None;
     }
     import.import_files(files).await;
     if import.postponed.is_empty() {
@@ -42,8 +51,17 @@ pub async fn import_at_start(
     Some(task::spawn(import.finish()))
 }
 
+/// Returns the value of [`HASH_PARAMETER`] for these files, which is a string in JSON.
+fn hash_of(files: &[Value]) -> String {
+    json!(BASE64_STANDARD.encode(digest(&SHA256, json!(files).to_string().as_bytes()))).to_string()
+}
+
 pub(super) struct StartImport {
     control: Control,
+    /// The hash to store at the end, so that the next start can skip these files.
+    hash: Option<String>,
+    /// A whole file could not be imported.
+    has_failed: bool,
     /// Batches of additions in the order of the files, each with its kind of objects.
     postponed: Vec<(&'static str, Vec<ImportStep>)>,
     report: ImportReport,
@@ -54,12 +72,28 @@ impl StartImport {
         &self.control
     }
 
+    async fn may_skip(&self) -> bool {
+        let Some(hash) = self.hash.as_deref() else { return false };
+        self.control.cluster().wait_for_majority().await;
+        let is_unchanged = self.control.topology().parameter(HASH_PARAMETER) == Some(hash);
+        if is_unchanged {
+            tracing::info!(
+                "skipping management.load_definitions: the files have not changed since their last import"
+            );
+        }
+        is_unchanged
+    }
+
     async fn import_files(&mut self, files: Vec<Value>) {
+        tracing::info!("importing the definitions of management.load_definitions");
         for file in files {
             self.control.cluster().wait_for_majority().await;
             match import_to(Target::Start(self), &file, None, None).await {
                 Ok(report) => report.objects.into_iter().for_each(|object| self.record(object)),
-                Err(error) => tracing::error!(error, "importing the definitions failed"),
+                Err(error) => {
+                    self.has_failed = true;
+                    tracing::error!(error, "importing the definitions failed");
+                }
             }
         }
     }
@@ -82,7 +116,8 @@ impl StartImport {
                 tracing::warn!(
                     vhost = step.vhost,
                     reason,
-                    "the import of {kind} '{}' and of further new objects has to wait, and will continue by itself",
+                    "the import of {kind} '{}' and of further new objects has to wait, and will resume \
+                     automatically",
                     step.name
                 );
             }
@@ -99,7 +134,15 @@ impl StartImport {
                 self.record(report_step(kind, result, step));
             }
         }
-        tracing::info!(counts = ?self.report.counts, "definitions imported");
+        if self.hash.is_some() {
+            // A failure removes the previous hash, or a return to the previous files would be skipped.
+            let value = self.hash.filter(|_| !self.has_failed && self.report.counts.failed == 0);
+            let command = Command::PutParameter { name: HASH_PARAMETER.to_owned(), value };
+            // Without the hash, the next start only repeats the import.
+            let _ =
+                repeat(self.control, ImportStep::new(None, HASH_PARAMETER).with(command), |_, _| false).await;
+        }
+        tracing::info!(counts = %json!(self.report.counts), "definitions imported");
     }
 
     fn record(&mut self, object: ReportedObject) {

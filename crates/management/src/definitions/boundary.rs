@@ -15,7 +15,7 @@ use warren_protocol::uri::HIDDEN_PASSWORD;
 
 use super::report::ImportOutcome;
 
-const READS_LOG: &str = "reads the log, which is about all vhosts";
+const READS_LOG: &str = "reads the broker's log, which covers all vhosts";
 
 /// The only virtual host that an import may change.
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +52,9 @@ impl<'a> BoundaryCheck<'a> {
             return Some((ImportOutcome::Failed, format!("it is outside vhost '{vhost}'")));
         }
         let kept = |what: &str| {
-            let reason =
-                format!("vhost '{vhost}' keeps its {what}: change them separately, or delete them first");
+            let reason = format!(
+                "vhost '{vhost}' keeps its existing {what}: change them separately, or delete them first"
+            );
             Some((ImportOutcome::Skipped, reason))
         };
         match command {
@@ -93,9 +94,9 @@ impl<'a> BoundaryCheck<'a> {
         let definition = Definition::parse(component, self.vhost, name, spec)?;
         for uri in definition.uris() {
             if uri.vhost() != self.vhost {
-                return Err(self.untrusted(&format!("leads to vhost '{}'", uri.vhost())));
+                return Err(self.untrusted(&format!("connects to vhost '{}'", uri.vhost())));
             } else if uri.option("keyfile").is_some() {
-                return Err(self.untrusted("uses a key file of the node"));
+                return Err(self.untrusted("uses a key file on the node"));
             }
         }
         if definition.trusts_user_id() {
@@ -130,7 +131,7 @@ impl<'a> BoundaryCheck<'a> {
             && uris
                 .any(|uri| uri.has_password() || uri.vhost() != self.vhost || uri.option("keyfile").is_some())
         {
-            return Err(self.untrusted("could use the login of an existing upstream"));
+            return Err(self.untrusted("could use the credentials of an existing upstream"));
         }
         Ok(())
     }

@@ -88,7 +88,7 @@ pub(super) async fn import_to(
         if target_vhost.is_some() && !section.is_per_vhost {
             // Like RabbitMQ, the import continues with the other sections.
             if !objects.is_empty() {
-                let reason = "not imported into a single vhost";
+                let reason = "this section does not apply to an import into a single vhost";
                 report.add(report_section(section.key, ImportOutcome::Skipped, reason));
             }
             continue;

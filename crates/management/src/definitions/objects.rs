@@ -48,8 +48,9 @@ pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportS
         arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(kind.into()));
     }
     let restored_below = u64::try_from(fields.integer("restored_below")?.unwrap_or(0)).ok();
-    let restored_below =
-        restored_below.filter(|offset| *offset <= OFFSET_MAX).ok_or("'restored_below' is no offset")?;
+    let restored_below = restored_below
+        .filter(|offset| *offset <= OFFSET_MAX)
+        .ok_or("'restored_below' is not a valid offset")?;
     Ok(ImportStep::declaration(Some(&vhost), &name).with(Command::DeclareQueue {
         // A client can have a queue with such a name, but with no other that begins with `amq.`.
         generated: name.starts_with(GENERATED_PREFIX),

@@ -47,7 +47,7 @@ impl ImportStep {
         let changes: Vec<_> = preview.changes.iter().map(ToString::to_string).collect();
         let leaving = preview.messages_expired.unwrap_or(0) + preview.messages_dropped.unwrap_or(0);
         let leaving = (leaving > 0)
-            .then(|| format!("That removes {} from the queue at once.", count(leaving, "message")));
+            .then(|| format!("This immediately removes {} from the queue.", count(leaving, "message")));
         let sentences =
             [format!("changes {}.", changes.join(", "))].into_iter().chain(leaving).chain(preview.notes);
         self.update = Some(sentences.collect::<Vec<_>>().join(" "));

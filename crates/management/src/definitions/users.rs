@@ -22,7 +22,9 @@ pub(super) fn user(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportSt
         }
     };
     if password_hash.is_empty() && step.password.is_none() {
-        step.notes.push("the user has no password and cannot log in with one until it is set".to_owned());
+        step.notes.push(
+            "the user has no password and cannot use password authentication until one is set".to_owned(),
+        );
     }
     let tags = fields.tags("tags")?;
     step.commands.push(Command::PutUser { name: name.clone(), password_hash, tags });

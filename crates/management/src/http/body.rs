@@ -35,7 +35,7 @@ impl Body {
             return Ok(Self::default());
         }
         if count_values(bytes) > VALUES_MAX {
-            return Err(ApiError::bad_request(format!("the body has more than {VALUES_MAX} values")));
+            return Err(ApiError::bad_request(format!("the request body has more than {VALUES_MAX} values")));
         }
         match serde_json::from_slice(bytes) {
             Ok(Value::Object(object)) => Ok(Self(object)),

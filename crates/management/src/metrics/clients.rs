@@ -12,9 +12,9 @@ type ChannelFamily = (&'static str, &'static str, Kind, &'static str, fn(&Channe
 const CONNECTIONS: &[ConnectionFamily] = &[
     ("connection_coarse_metrics", "connection_incoming_bytes_total", Kind::Counter, "Bytes received on a connection", |it| it.stats.traffic.recv_oct),
     ("connection_coarse_metrics", "connection_outgoing_bytes_total", Kind::Counter, "Bytes sent on a connection", |it| it.stats.traffic.send_oct),
-    ("connection_metrics", "connection_incoming_packets_total", Kind::Counter, "Reads from a connection", |it| it.stats.traffic.recv_cnt),
-    ("connection_metrics", "connection_outgoing_packets_total", Kind::Counter, "Writes to a connection", |it| it.stats.traffic.send_cnt),
-    ("connection_metrics", "connection_pending_packets", Kind::Gauge, "Bytes that wait to be sent on a connection", |it| it.stats.pending_bytes),
+    ("connection_metrics", "connection_incoming_packets_total", Kind::Counter, "Socket reads on a connection", |it| it.stats.traffic.recv_cnt),
+    ("connection_metrics", "connection_outgoing_packets_total", Kind::Counter, "Socket writes on a connection", |it| it.stats.traffic.send_cnt),
+    ("connection_metrics", "connection_pending_packets", Kind::Gauge, "Bytes waiting to be sent on a connection", |it| it.stats.pending_bytes),
     ("connection_metrics", "connection_channels", Kind::Gauge, "Channels on a connection", |it| it.stats.channels.len() as u64),
 ];
 
@@ -96,7 +96,7 @@ pub(super) fn write_exchanges(text: &mut Text, prefix: &str, exchanges: &[Exchan
         (
             "exchange_messages_published_out_total",
             1,
-            "Messages routed by an exchange, counted for each queue",
+            "Messages routed by an exchange, counted once per target queue",
         ),
         ("exchange_messages_unroutable_total", 2, "Messages published to an exchange that matched no queue"),
     ];

@@ -23,11 +23,11 @@ type Family<T> = (&'static str, Kind, &'static str, fn(&T) -> Option<f64>);
 const OF_QUEUES: &[Family<FeatureStats>] = &[
     ("stream_missed_messages_total", Kind::Counter, "Messages deleted before a named consumer received them",
         |stats| Some(to_f64(stats.stream.as_ref()?.missed_messages))),
-    ("queue_message_groups_blocked", Kind::Gauge, "Message groups whose next message must wait",
+    ("queue_message_groups_blocked", Kind::Gauge, "Message groups blocked by an earlier message",
         |stats| Some(to_f64(stats.groups.as_ref()?.blocked))),
-    ("queue_message_groups_parked", Kind::Gauge, "Messages that wait for their group",
+    ("queue_message_groups_parked", Kind::Gauge, "Messages parked until their group is unblocked",
         |stats| Some(to_f64(stats.groups.as_ref()?.parked))),
-    ("queue_message_groups_stalled", Kind::Gauge, "1 if the queue can park no more messages",
+    ("queue_message_groups_stalled", Kind::Gauge, "1 if the queue cannot park any more messages",
         |stats| Some(stats.groups.as_ref()?.stalled.into())),
     ("queue_tenants", Kind::Gauge, "Tenants with messages",
         |stats| Some(to_f64(stats.tenants.as_ref()?.count))),
@@ -35,7 +35,7 @@ const OF_QUEUES: &[Family<FeatureStats>] = &[
         |stats| Some(to_f64(stats.tenants.as_ref()?.wait_ms_max) / 1000.0)),
     ("queue_sequence_missing", Kind::Gauge, "Sequence numbers that have not arrived",
         |stats| Some(to_f64(stats.producers.as_ref()?.missing))),
-    ("queue_sequence_duplicates_total", Kind::Counter, "Messages dropped because their number was received before",
+    ("queue_sequence_duplicates_total", Kind::Counter, "Messages dropped as duplicates of a sequence number",
         |stats| Some(to_f64(stats.producers.as_ref()?.duplicates))),
     ("queue_sequence_invalid_total", Kind::Counter, "Messages with incomplete or invalid sequence headers",
         |stats| Some(to_f64(stats.producers.as_ref()?.invalid))),
@@ -55,7 +55,7 @@ const OF_TENANTS: &[Family<TenantInfo>] = &[
 const OF_SHOVELS: &[Family<ShovelStatus>] = &[
     ("shovel_stalled", Kind::Gauge, "1 if a shovel is not connected, or cannot forward some messages",
         |status| Some((status.state != ShovelState::Running || status.problem.is_some()).into())),
-    ("shovel_refused_messages", Kind::Gauge, "Messages that the destination of a shovel does not take",
+    ("shovel_refused_messages", Kind::Gauge, "Messages that a shovel's destination refuses",
         |status| Some(to_f64(status.refused))),
     ("shovel_forwarded_total", Kind::Counter, "Messages that a shovel has moved",
         |status| Some(to_f64(status.forwarded))),
@@ -118,7 +118,7 @@ pub(super) async fn write(text: &mut Text, prefix: &str, control: &Control, quer
             Some(([("vhost", name.vhost.as_str()), ("exchange", &name.queue)], stats.waiting.as_ref()?))
         })
     };
-    text.family(PREFIX, "delayed_messages", Kind::Gauge, "Messages that wait in a delayed exchange");
+    text.family(PREFIX, "delayed_messages", Kind::Gauge, "Messages waiting in a delayed exchange");
     exchanges(MessageSource::Delayed).for_each(|(labels, stats)| text.sample(&labels, to_f64(stats.pending)));
     text.family(PREFIX, "half_messages", Kind::Gauge, "Transactional messages without a commit or rollback");
     for ([vhost, exchange], stats) in exchanges(MessageSource::Transactions) {

@@ -25,15 +25,15 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("connections_closed_total", Kind::Counter, "Connections closed or lost", |node| node.churn.connection_closed),
     ("channels_opened_total", Kind::Counter, "Channels opened", |node| node.churn.channel_created),
     ("channels_closed_total", Kind::Counter, "Channels closed", |node| node.churn.channel_closed),
-    ("queues_declared_total", Kind::Counter, "Declarations of queues", |node| node.churn.queue_declared),
+    ("queues_declared_total", Kind::Counter, "Queue declarations", |node| node.churn.queue_declared),
     ("queues_created_total", Kind::Counter, "Queues created", |node| node.churn.queue_created),
     ("queues_deleted_total", Kind::Counter, "Queues deleted", |node| node.churn.queue_deleted),
     ("process_open_fds", Kind::Gauge, "Open file descriptors", |node| node.resources.fds),
-    ("process_open_tcp_sockets", Kind::Gauge, "Open connections of clients", |node| node.clients.connections),
+    ("process_open_tcp_sockets", Kind::Gauge, "Open client connections", |node| node.clients.connections),
     ("process_resident_memory_bytes", Kind::Gauge, "Memory used in bytes", |node| node.resources.memory_bytes),
     ("disk_space_available_bytes", Kind::Gauge, "Disk space available in bytes", |node| node.resources.disk_free_bytes),
     ("process_max_fds", Kind::Gauge, "Limit of open file descriptors", |node| node.resources.fds_max),
-    ("process_max_tcp_sockets", Kind::Gauge, "Limit of connections of clients", |node| node.clients.connections_max),
+    ("process_max_tcp_sockets", Kind::Gauge, "Limit of client connections", |node| node.clients.connections_max),
     ("resident_memory_limit_bytes", Kind::Gauge, "Memory use in bytes above which publishers are blocked", |node| node.resources.memory_limit_bytes),
     ("disk_space_available_limit_bytes", Kind::Gauge, "Free disk space in bytes below which publishers are blocked", |node| node.resources.disk_free_limit_bytes),
     ("erlang_uptime_seconds", Kind::Gauge, "Node uptime", uptime_s),
@@ -48,8 +48,8 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("queues", Kind::Gauge, "Queues hosted on this node", |node| node.queues().queues),
     ("connection_incoming_bytes_total", Kind::Counter, "Bytes received on connections", |node| node.clients.traffic.recv_oct),
     ("connection_outgoing_bytes_total", Kind::Counter, "Bytes sent on connections", |node| node.clients.traffic.send_oct),
-    ("connection_incoming_packets_total", Kind::Counter, "Reads from connections", |node| node.clients.traffic.recv_cnt),
-    ("connection_outgoing_packets_total", Kind::Counter, "Writes to connections", |node| node.clients.traffic.send_cnt),
+    ("connection_incoming_packets_total", Kind::Counter, "Socket reads on connections", |node| node.clients.traffic.recv_cnt),
+    ("connection_outgoing_packets_total", Kind::Counter, "Socket writes on connections", |node| node.clients.traffic.send_cnt),
     ("channel_messages_published_total", Kind::Counter, "Messages published on channels", |node| node.clients.messages.publish),
     ("channel_messages_confirmed_total", Kind::Counter, "Messages confirmed on channels", |node| node.clients.messages.confirm),
     ("channel_messages_unroutable_returned_total", Kind::Counter, "Mandatory messages returned as unroutable", |node| node.clients.messages.return_unroutable),
@@ -73,8 +73,8 @@ const NODE_FAMILIES: &[NodeFamily] = &[
     ("raft_last_applied", Kind::Gauge, "Sum of the applied log entries of all Raft groups", |node| raft(node, |group| group.applied)),
     ("raft_log_commit_index", Kind::Gauge, "Sum of the committed log entries of all Raft groups", |node| raft(node, |group| group.commit)),
     ("raft_commit_index", Kind::Gauge, "Sum of the committed log entries of all Raft groups", |node| raft(node, |group| group.commit)),
-    ("raft_log_last_written_index", Kind::Gauge, "Sum of the written log entries of all Raft groups", |node| raft(node, |group| group.commit.max(group.applied))),
-    ("raft_last_written_index", Kind::Gauge, "Sum of the written log entries of all Raft groups", |node| raft(node, |group| group.commit.max(group.applied))),
+    ("raft_log_last_written_index", Kind::Gauge, "Sum of the written log entries of all Raft groups", |node| raft(node, |group| group.last_index)),
+    ("raft_last_written_index", Kind::Gauge, "Sum of the written log entries of all Raft groups", |node| raft(node, |group| group.last_index)),
 ];
 
 /// Metrics with the protocol as the only label.
@@ -93,13 +93,13 @@ const GLOBAL_FAMILIES: &[ClientFamily] = &[
 #[rustfmt::skip]
 const PROTOCOL_FAMILIES: &[ClientFamily] = &[
     ("protocol_connections", Kind::Gauge, "Open connections", |it| it.connections),
-    ("protocol_channels", Kind::Gauge, "Open channels, or links of AMQP 1.0", |it| it.channels),
+    ("protocol_channels", Kind::Gauge, "Open channels, or AMQP 1.0 links", |it| it.channels),
     ("protocol_messages_delivered_total", Kind::Counter, "Messages delivered to consumers", |it| it.messages.deliver_get()),
 ];
 
 #[rustfmt::skip]
 const WARREN_FAMILIES: &[NodeFamily] = &[
-    ("log_bytes", Kind::Gauge, "Bytes of the log that a restart would read", |node| node.storage.log_bytes),
+    ("log_bytes", Kind::Gauge, "Bytes of the log that a restart would replay", |node| node.storage.log_bytes),
     ("cold_store_bytes", Kind::Gauge, "Size of the cold store in bytes", |node| node.storage.cold_bytes),
     ("storage_damaged_places", Kind::Gauge, "Log segments and parts of the cold store that are known to be damaged",
         |node| node.storage.damaged_places),
@@ -107,9 +107,9 @@ const WARREN_FAMILIES: &[NodeFamily] = &[
         |node| node.storage.damaged_places_found),
     ("alarms_majority_missing", Kind::Gauge, "1 while publishers of this node are affected by a missing cluster majority",
         |node| node.resources.majority_alarm.into()),
-    ("stopped_parts", Kind::Gauge, "Queues, groups and tasks that have stopped on this node",
+    ("stopped_parts", Kind::Gauge, "Queues, Raft groups and tasks that have stopped on this node",
         |node| node.stopped.len() as u64),
-    ("undeliverable_total", Kind::Counter, "Confirmed messages that the broker could not place",
+    ("undeliverable_total", Kind::Counter, "Confirmed messages that the broker could not deliver to a queue",
         |node| node.deaths.undeliverable),
     ("undeliverable_dropped_total", Kind::Counter, "Undeliverable messages that were not kept, or were removed by the limits",
         |node| node.deaths.dropped),
@@ -168,9 +168,9 @@ pub(super) fn write(text: &mut Text, node: &NodeStats, is_per_object: impl Fn(&s
     for (name, kind, help, value) in NODE_FAMILIES.iter().filter(|family| !is_per_object(family.0)) {
         text.one(PREFIX, name, *kind, help, to_f64(value(node)));
     }
-    let help = "Start of the node in Unix seconds";
+    let help = "Start time of the node in Unix seconds";
     text.one("", "process_start_time_seconds", Kind::Gauge, help, to_f64(node.started_ms / 1000));
-    let help = "No samples, because it is about consumers with RabbitMQ's stream protocol";
+    let help = "Always empty, because RabbitMQ's stream protocol is not supported";
     text.family(PREFIX, "stream_consumer_max_offset_lag", Kind::Gauge, help);
     let mean_s = mean_sync_s(node);
     for name in ["raft_entry_commit_latency_seconds", "raft_commit_latency_seconds"] {
@@ -225,7 +225,7 @@ pub(super) fn write_logins_and_peers(text: &mut Text, control: &Control) {
             text.sample(&[("protocol", label)], to_f64(succeeded * per_success + failed * per_failure));
         }
     }
-    let (help, count) = ("Nodes that this one cannot reach", control.cluster().unreachable_nodes() as u64);
+    let (help, count) = ("Nodes that this node cannot reach", control.cluster().unreachable_nodes() as u64);
     text.one(PREFIX, "unreachable_cluster_peers_count", Kind::Gauge, help, to_f64(count));
 }
 
@@ -239,7 +239,12 @@ fn write_dead_letters(text: &mut Text, node: &NodeStats) {
     ];
     for (reason, count) in reasons {
         let name = format!("global_messages_dead_lettered_{reason}_total");
-        text.family(PREFIX, &name, Kind::Counter, "Messages dead-lettered for the reason in the name");
+        text.family(
+            PREFIX,
+            &name,
+            Kind::Counter,
+            "Messages dead-lettered for the reason in the metric's name",
+        );
         // Dead letters stay in their queue until all target queues have stored them.
         let labels = [("queue_type", "rabbit_classic_queue"), ("dead_letter_strategy", "at_least_once")];
         text.sample(&labels, to_f64(count));
@@ -272,7 +277,7 @@ pub(super) fn write_warren_families(text: &mut Text, node: &NodeStats) {
         WARREN_PREFIX,
         "publishes_refused_total",
         Kind::Counter,
-        "Publishes that were not stored, once for each queue",
+        "Publishes that were not stored, counted once per queue",
     );
     for (reason, count) in &node.refused_publishes {
         text.sample(&[("reason", reason)], to_f64(*count));
@@ -306,8 +311,8 @@ fn write_groups(text: &mut Text, node: &NodeStats) {
     }
     let led_groups = || node.groups.iter().filter(|group| group.leader == node.node);
     let families = [
-        ("replication_lag_entries", "Log entries that a follower is behind this leader"),
-        ("replication_lag_bytes", "Bytes of log entries that a follower is behind this leader"),
+        ("replication_lag_entries", "Replication lag of a follower in log entries"),
+        ("replication_lag_bytes", "Replication lag of a follower in bytes"),
     ];
     for (name, help) in families {
         text.family(WARREN_PREFIX, name, Kind::Gauge, help);

@@ -167,12 +167,14 @@ pub(super) fn write_wait_reasons(text: &mut Text, queues: &[(Arc<QueueEntry>, Qu
 /// each flow comes with its vhost and name.
 pub(super) fn write_flows(text: &mut Text, object: &str, flows: &[(&str, &str, MessageFlow)]) {
     let name = format!("{object}_messages_entered_total");
-    text.family("warren_", &name, Kind::Counter, "Messages that have entered since the leader took over");
+    let help = format!("Messages that have entered the {object} since its leader took over");
+    text.family("warren_", &name, Kind::Counter, &help);
     for (vhost, name, flow) in flows {
         text.sample(&[("vhost", vhost), (object, name)], to_f64(flow.entered()));
     }
     let name = format!("{object}_messages_left_total");
-    text.family("warren_", &name, Kind::Counter, "Messages that have left since the leader took over");
+    let help = format!("Messages that have left the {object} since its leader took over");
+    text.family("warren_", &name, Kind::Counter, &help);
     for (vhost, name, flow) in flows {
         for (exit, count) in flow.exits() {
             text.sample(&[("vhost", vhost), (object, name), ("reason", exit.name())], to_f64(count));

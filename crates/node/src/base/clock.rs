@@ -98,7 +98,8 @@ impl Clock {
         if ahead_ms.unsigned_abs() >= KEPT_DIFFERENCE_MS_MIN {
             tracing::info!(
                 ahead_s = ahead_ms / 1000,
-                "the system clock was set since the first start: messages expire by the time that has passed"
+                "the system clock has been changed since the first start: message expiry follows elapsed \
+                 time, not the system clock"
             );
         }
         clock.save();

@@ -90,9 +90,11 @@ impl Shared {
             return Ok(());
         }
         Err(precondition_failed(format!(
-            "{} in use: it keeps committed messages for a queue that is not available; start or forget the node that is down",
+            "{} in use: it holds committed messages for an unavailable queue; start the node that is down, \
+             or remove it from the cluster",
             describe_object("queue", &queue.name, &queue.vhost)
-        )).about_queue(&queue.name))
+        ))
+        .about_queue(&queue.name))
     }
 
     /// Waits until queues that will be deleted have no dead letters. Those that cannot leave become undeliverable.

@@ -84,34 +84,35 @@ impl RefusalReason {
     pub fn remedy(self) -> Option<&'static str> {
         Some(match self {
             Self::QueueFull => {
-                "the queue has reached its limit for messages, for one tenant or for producers: consume its messages, \
-                 or raise the limit"
+                "the queue has reached its length limit, or its limit per tenant or on producers: consume \
+                 its messages, or raise the limit"
             }
             Self::QueueUnavailable => "the queue cannot be reached: start its node, or replicate the queue",
             Self::QueueStopped => "the queue has stopped: see `warren health`",
             Self::ExchangeRefused => {
-                "the exchange cannot take the delayed or transactional message, or cannot cancel or commit it: publish \
-                 with `mandatory` and confirms to learn why"
+                "the exchange cannot store the delayed or transactional message, or cannot cancel or commit \
+                 it: publish with `mandatory` and confirms to learn why"
             }
             Self::ChannelClosed => {
-                "the broker has closed their channel or connection: `warren failures` says why"
+                "the broker closed the publisher's channel or connection: see `warren failures` for the \
+                 reason"
             }
-            Self::Alarm => "their client has left while publishers were blocked: see `warren health`",
+            Self::Alarm => "the client disconnected while publishers were blocked: see `warren health`",
             Self::VhostFull => {
                 "the vhost has reached its limit max-stored-bytes: consume or purge messages, delete undeliverable \
                  ones, or raise the limit"
             }
             Self::DeadLettersWaiting => {
-                "undeliverable at-least-once messages count against the length limit of the queue: give them a target \
-                 with room, or delete them (warren undeliverable list)"
+                "undeliverable at-least-once messages count against the length limit of the queue: make \
+                 room in their target queue, or delete them (warren undeliverable list)"
             }
             Self::NotRetained => {
                 "a retained message does not fit, or comes from a connection that a newer one has replaced: delete \
                  retained messages that are no longer needed, or raise the vhost's limits"
             }
             Self::WillDropped => {
-                "the will of an MQTT client could not be published before the client returned or its node stopped: the \
-                 log names the client and the reason"
+                "the will of an MQTT client could not be published before the client reconnected or its \
+                 node stopped: the log names the client and the reason"
             }
             Self::QueueDeleted | Self::NotCommitted | Self::ReplyDropped => return None,
         })

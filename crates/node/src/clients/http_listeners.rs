@@ -178,7 +178,8 @@ impl HttpListener {
                         tracing::warn!(
                             %peer,
                             address = %self.address,
-                            "connection rejected: users hold all connections that this HTTP port allows"
+                            "connection rejected: this HTTP port has reached its connection limit, and all \
+                             connections belong to logged-in users"
                         );
                         continue;
                     };

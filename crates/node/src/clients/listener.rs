@@ -160,7 +160,11 @@ async fn prepare(
             Ok(Some((source, destination))) => (endpoint.peer, endpoint.local) = (source, Some(destination)),
             Ok(None) => {}
             Err(error) => {
-                tracing::info!(%peer, %error, "connection of a trusted proxy closed: no valid PROXY header");
+                tracing::info!(
+                    %peer,
+                    %error,
+                    "connection from a trusted proxy closed: no valid PROXY header"
+                );
                 record_handshake_error(failures, peer, "PROXY", &error);
                 return None;
             }

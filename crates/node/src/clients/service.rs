@@ -55,8 +55,9 @@ async fn follow_isolation(shared: &Shared) {
         (isolated_s, factor) = if is_isolated() { (isolated_s + 1, factor) } else { (0, 1) };
         if isolated_s > timeout_s * factor {
             tracing::warn!(
-                "this node has had no majority for cluster.isolation_timeout_s: closing the connections that it cannot \
-                 serve, so that their clients try another node. Start the other nodes, or repair the network"
+                "this node has been cut off from the majority for cluster.isolation_timeout_s: closing the \
+                 connections that it cannot serve, so that their clients try another node. Start the other \
+                 nodes, or repair the network"
             );
             dismiss_clients(&shared.connections, OutOfService::Isolated, is_isolated).await;
             (isolated_s, factor) = (0, BACKOFF_FACTOR_MAX.min(2 * factor));

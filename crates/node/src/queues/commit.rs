@@ -178,8 +178,8 @@ async fn keep_messages(
     };
     if transfers.store(mailboxes, timeout, Duration::ZERO).await.contains(&false) {
         return Err(AmqpError::temporary(format!(
-            "the queues of the transaction were deleted, and vhost '{vhost}' cannot keep its messages as undeliverable \
-             now: start the nodes that are down, and publish them again"
+            "the queues of the transaction were deleted, and vhost '{vhost}' cannot keep its messages as \
+             undeliverable now: start the nodes that are down, and republish the messages"
         )));
     }
     Ok(())

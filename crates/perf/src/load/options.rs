@@ -8,13 +8,13 @@ use crate::wire::{Table, Value};
 /// Producers, consumers and the topology between them.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LoadOptions {
-    /// Publishing connections
+    /// Number of publishing connections
     #[arg(short = 'P', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) producers: u16,
-    /// Consuming connections; 0: publish only
+    /// Number of consuming connections; 0: publish only
     #[arg(short = 'C', long, value_name = "N", default_value_t = 1)]
     pub(crate) consumers: u16,
-    /// Queues; producers and consumers are distributed over them
+    /// Number of queues; producers and consumers are distributed over them
     #[arg(short = 'Q', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=20_000))]
     pub(crate) queues: u16,
     /// Size of a message body in bytes, at least 16
@@ -41,7 +41,8 @@ pub(crate) struct LoadOptions {
     /// Type of the exchange
     #[arg(long, value_enum, default_value = "default")]
     pub(crate) exchange: Exchange,
-    /// Queues per message (not with the default exchange; with fanout always all queues)
+    /// Number of queues that each message is routed to (needs --exchange; a fanout exchange always routes to
+    /// all queues)
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) fanout: u16,
     /// Routing keys per producer and group of queues (not with the default exchange)

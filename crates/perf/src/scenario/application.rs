@@ -9,16 +9,17 @@ use crate::outcome::Outcome;
 use crate::scenario::throughput::{Times, positive};
 use crate::scenario::{Target, throughput};
 
-/// Behaves like applications: each message has its own ID, trace header, write and acknowledgement
+/// Simulates typical applications: each message has an ID and a trace header, and is written and acknowledged
+/// individually
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ApplicationOptions {
-    /// Publishing connections
+    /// Number of publishing connections
     #[arg(short = 'P', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     producers: u16,
-    /// Consuming connections; 0: publish only
+    /// Number of consuming connections; 0: publish only
     #[arg(short = 'C', long, value_name = "N", default_value_t = 1)]
     consumers: u16,
-    /// Durable queues; producers and consumers are distributed over them
+    /// Number of durable queues; producers and consumers are distributed over them
     #[arg(short = 'Q', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=20_000))]
     queues: u16,
     /// Size of a message body in bytes, at least 16
@@ -30,7 +31,7 @@ pub(crate) struct ApplicationOptions {
     /// Declare quorum queues, which a cluster replicates
     #[arg(long)]
     quorum: bool,
-    /// At most N unconfirmed messages per producer; 1 also reports the wait for each confirm; 0: no confirms
+    /// At most N unconfirmed messages per producer; 1 also reports the confirm latency; 0: no confirms
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=1_000_000))]
     confirm: u64,
     /// Prefetch per consumer and queue; 0: no limit
@@ -39,7 +40,7 @@ pub(crate) struct ApplicationOptions {
     /// Publish N messages per second in total, instead of as many as possible
     #[arg(long, value_name = "N", value_parser = positive)]
     rate: Option<f64>,
-    /// Without --rate: producers wait while N messages have not reached a consumer
+    /// Without --rate: maximum number of messages that are published but not yet consumed
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     in_flight: u64,
     #[command(flatten)]

@@ -99,7 +99,7 @@ impl BacklogOptions {
         outcome.add_figure_if("broker RSS when full", full_mib, "MiB");
         (outcome.rate, outcome.score) = (Some(fill.rate), Some(fill.rate));
         outcome.cpu_us = fill_us.zip(drain_us).map(|(fill, drain)| fill + drain);
-        outcome.remark = format!("rate is filling; drained {}/s", number(drain.rate));
+        outcome.remark = format!("publish rate; drained {}/s", number(drain.rate));
         if let Some(rss) = rss {
             outcome.remark += &format!("; RSS {} each", byte_size(rss));
         }

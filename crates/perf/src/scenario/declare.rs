@@ -13,7 +13,7 @@ use crate::temporary_objects::TemporaryObjects;
 /// Declares N durable queues, binds each to a topic exchange, and deletes them
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DeclareOptions {
-    /// Queues
+    /// Number of queues
     #[arg(short = 'n', long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     queues: u32,
     /// Number of requests that are sent without waiting for replies

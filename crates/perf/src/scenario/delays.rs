@@ -28,7 +28,7 @@ const PER_WRITE: u64 = 100;
 /// Publishes N persistent messages with random expirations, and reports how late each one arrives
 #[derive(Args, Clone, Debug)]
 pub(crate) struct DelaysOptions {
-    /// Messages
+    /// Number of messages
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     messages: u32,
     /// Shortest delay in milliseconds; publishing should not take longer
@@ -54,7 +54,7 @@ struct Measurements {
 impl DelaysOptions {
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome> {
         if self.min > self.max {
-            return Err("--min is above --max".to_owned());
+            return Err("--min must not be greater than --max".to_owned());
         }
         let mut objects = TemporaryObjects::new(&target.uri)?;
         let (waiting, due) = declare(&mut objects)?;
@@ -151,7 +151,7 @@ impl DelaysOptions {
         outcome.score = (p99 > 0.0).then(|| 1e6 / p99);
         outcome.remark = format!("late p50 {}, p99 {}", duration(p50), duration(p99));
         if measurements.publish_ns > self.min * 1_000_000 {
-            outcome.notes.push("publishing took longer than --min: no memory figure".to_owned());
+            outcome.notes.push("publishing took longer than --min, so memory was not measured".to_owned());
         } else if let Some(rss) = rss_each(measurements.before, measurements.published, count) {
             outcome.add_figure("broker RSS per waiting message", rss, "B");
             outcome.remark += &format!("; RSS {} each", byte_size(rss));

@@ -16,7 +16,7 @@ use crate::temporary_objects::TemporaryObjects;
 /// Opens N idle connections with one channel and one consumer each
 #[derive(Args, Clone, Debug)]
 pub(crate) struct IdleOptions {
-    /// Connections; the limit of open files (ulimit -n) applies here and to the broker
+    /// Number of connections; the open file limit (ulimit -n) applies to both this command and the broker
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     connections: u32,
     /// Use a separate queue for each connection
@@ -62,7 +62,7 @@ impl IdleOptions {
         let idle_cpu = cpu_us_each(opened, after, 1).map(|us| us * 1e5 / hold_ns as f64);
         outcome.add_figure_if("broker CPU while idle", idle_cpu, "% of a core");
         outcome.score = rss.filter(|rss| *rss > 0.0).map(|rss| 1.0 / rss);
-        outcome.remark = format!("rate is opening {count} connections");
+        outcome.remark = format!("rate of opening {count} connections");
         if let (Some(rss), Some(idle_cpu)) = (rss, idle_cpu) {
             outcome.remark =
                 format!("{count} connections: RSS {} each, idle CPU {} %", byte_size(rss), number(idle_cpu));

@@ -25,13 +25,13 @@ const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// Size of requests and replies, which fit into one frame.
 const BODY_BYTES: usize = 256;
 
-/// Calls servers through a queue and waits for each reply; a message is a round trip of 256 bytes each way
+/// Measures request/reply (RPC) through a queue; each round trip of 256 bytes each way counts as one message
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RpcOptions {
-    /// Calling connections
+    /// Number of connections that send requests
     #[arg(short = 'P', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     callers: u16,
-    /// Answering connections
+    /// Number of connections that reply
     #[arg(short = 'C', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     servers: u16,
     /// Send the requests through a quorum queue, which a cluster replicates
@@ -148,7 +148,7 @@ impl Peer {
                 replies = self.receive()?;
             }
             if !matches!(&replies[..], [reply] if reply.correlation_id == id) {
-                return Err("a caller has received a reply twice, or that to another request".to_owned());
+                return Err("a caller received a duplicate reply, or the reply to another request".to_owned());
             }
             run.answered.fetch_add(1, Relaxed);
             if sent_ns >= run.measured_from_ns {

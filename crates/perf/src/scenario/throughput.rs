@@ -34,7 +34,7 @@ pub(crate) struct ThroughputOptions {
     rate: Option<f64>,
 }
 
-/// Publishes at a fixed rate and reports latencies, counted from the time when each message was due
+/// Publishes at a fixed rate and reports latencies, measured from each message's scheduled send time
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LatencyOptions {
     #[command(flatten)]

@@ -409,6 +409,7 @@ fn group_stats_of(status: GroupStatus) -> GroupStats {
         leader: status.leader.unwrap_or(0),
         term: status.term,
         commit: status.commit_index,
+        last_index: status.last_index,
         applied: status.applied_index,
         queues: status.queues,
         members: members.collect(),

@@ -56,7 +56,7 @@ pub enum TestAlarm {
 pub enum AdvanceError {
     #[error("advance_ms must be at most {ADVANCE_MS_MAX}, which is ten years")]
     TooLong,
-    #[error("all advances together must be at most fifty years: reset the broker")]
+    #[error("the clock can be advanced by at most fifty years in total: reset the broker")]
     TooLongInTotal,
     /// The advance has stopped after this part of its time.
     #[error("the advance has stopped after {STEPS_MAX} due times and {advanced_ms} ms")]

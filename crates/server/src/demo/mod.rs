@@ -74,7 +74,7 @@ pub fn start_demo_traffic(control: Control, url: &str, has_incident: bool) -> Re
         task::spawn(async move {
             loop {
                 let Err(reason) = service.run(&uri, has_incident).await;
-                tracing::info!(service = service.name(), reason, "a client of the demo connects again");
+                tracing::info!(service = service.name(), reason, "a demo client is reconnecting");
                 sleep(RECONNECT_DELAY).await;
             }
         });

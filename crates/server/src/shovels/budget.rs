@@ -36,7 +36,8 @@ impl Sockets {
         let vhost_max = shared.topology().vhost_settings(vhost).and_then(|it| it.limits.max_connections);
         if let Some(most) = vhost_max.filter(|most| counts.get(vhost).map_or(0, |it| *it as u64) >= *most) {
             return Err(format!(
-                "the shovels and links of vhost '{vhost}' have {most} sockets: delete some, or raise its limit max-connections"
+                "the shovels and links of vhost '{vhost}' already use {most} sockets: delete some, or \
+                 raise the vhost's max-connections limit"
             ));
         }
         let has_room = counts.values().sum::<usize>() < shared.config.listener.connections_max.div_ceil(2);

@@ -37,10 +37,11 @@ const MEMORY_INTERVAL_MS: u64 = 1000;
 
 const REJECTED: &str = "the destination rejects messages: make room in its queues, or start their node";
 const BLOCKED: &str =
-    "the destination blocks publishers: end its memory or disk alarm, or start its missing nodes";
-const UNROUTABLE: &str = "no queue is bound for them: add a binding, or set dest-drop-unroutable";
-const DELAYED: &str =
-    "they have x-delay, so another broker does not tell if they were routed: set dest-drop-unroutable";
+    "the destination blocks publishers: clear its memory or disk alarm, or start its missing nodes";
+const UNROUTABLE: &str =
+    "the destination routes them to no queue: add a binding, or set dest-drop-unroutable";
+const DELAYED: &str = "they have x-delay, so a remote broker does not report whether they were routed: set \
+                       dest-drop-unroutable";
 const TOO_LARGE: &str = ": raise limits.message_bytes_max or memory.limit_bytes, and restart the shovel";
 const LOOP: &str = "the destination routes them back to the source: remove that binding";
 
@@ -339,7 +340,7 @@ impl<'a> Forwarder<'a> {
         } else {
             return None;
         };
-        let effect = "; the source has taken its messages back, and the shovel has stopped consuming";
+        let effect = "; the source has requeued the shovel's messages, and the shovel has stopped consuming";
         Some(if self.window.has_copies() { problem + effect } else { problem })
     }
 

@@ -87,8 +87,9 @@ impl<'a> Subscription<'a> {
     pub(super) fn problem(&self, now_ms: u64) -> Option<String> {
         let (_, failures) = self.caution.pause(now_ms)?;
         Some(format!(
-            "the source's connection has failed {} in a row before a message was forwarded, so the shovel pauses to spare the \
-             delivery limit: repair the cause of its last error, and restart it",
+            "the source's connection has failed {} in a row before a message was forwarded, so the shovel \
+             has paused to keep messages from reaching their delivery limit: fix the cause of the last \
+             error, and restart the shovel",
             count(failures.into(), "time")
         ))
     }

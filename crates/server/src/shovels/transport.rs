@@ -90,7 +90,7 @@ fn identity_of(topology: &Topology, owner: Option<&str>) -> Result<Identity, Str
         administrator.tags.push("impersonator".to_owned());
     }
     found.ok_or_else(|| {
-        format!("user '{owner}' has set this URI and was deleted: set the shovel or the upstream again")
+        format!("user '{owner}', who set this URI, has been deleted: set the shovel or the upstream again")
     })
 }
 

@@ -225,7 +225,7 @@ impl Node {
         metadata_group.round(now_ms);
         for group in 1..=member.membership.groups {
             if self.shared.config.recovery.is_without_group(group) {
-                self.shared.stopped_parts.add_group(group, "recovery.without_groups names it");
+                self.shared.stopped_parts.add_group(group, "it is listed in recovery.without_groups");
                 self.supervise("group", groups::stopped::run(Arc::clone(&member.cluster), group));
                 continue;
             }
@@ -317,7 +317,7 @@ impl Node {
             }
         };
         if tokio::time::timeout(STOP_TIMEOUT, all).await.is_err() {
-            tracing::debug!("some groups did not stop in time");
+            tracing::debug!("some Raft groups did not stop in time");
         }
     }
 
@@ -331,7 +331,10 @@ impl Node {
         member.cluster.manager.push(ManagerInput::Drain(reply));
         match remaining.await {
             Ok(0) => tracing::info!("leadership of all groups transferred"),
-            Ok(remaining) => tracing::warn!(remaining, "some groups have no other member that can take over"),
+            Ok(remaining) => tracing::warn!(
+                remaining,
+                "some Raft groups have no other replica that can take over as leader"
+            ),
             Err(_) => {}
         }
     }

@@ -28,12 +28,12 @@ pub enum StartError {
 fn remedy(error: &StorageError) -> &'static str {
     match error {
         StorageError::Corrupt { .. } => {
-            "; restore a backup of the data directory (a copy made while the node ran is none), or start with \
-             --salvage to skip the damaged records; `warren check` says what that would lose"
+            "; restore a backup of the data directory (not a copy of a running node), or start with \
+             --salvage to skip the damaged records; `warren check` shows what would be lost"
         }
         StorageError::PartsDiffer { .. } => {
-            "; a copy made while the node ran is no backup. Restore one of a stopped node, or start with \
-             --salvage to accept the loss of confirmed messages"
+            "; a copy of a running node is not a valid backup. Restore a copy of a stopped node, or start \
+             with --salvage to accept the loss of confirmed messages"
         }
         StorageError::MissingPart { .. } => {
             "; is its file system mounted? Mount it or restore a backup of the data directory, or start with \
@@ -66,7 +66,7 @@ impl Failure {
     }
 
     pub(super) fn set(&self, reason: &dyn fmt::Display) {
-        tracing::error!(%reason, "the node has failed and is stopping: no more confirms");
+        tracing::error!(%reason, "the node has failed and is stopping: it confirms no more messages");
         let mut first = lock(&self.first);
         first.get_or_insert_with(|| reason.to_string());
         drop(first);

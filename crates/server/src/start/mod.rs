@@ -274,7 +274,7 @@ impl Node {
         let refusal = |error| {
             let current = self.shared.cluster_name();
             StartError::System(format!(
-                "{error}. To start now, set node.cluster_name to the present name, {current}"
+                "{error}. To start now, set node.cluster_name to the current name, {current}"
             ))
         };
         self.control().apply(Command::SetDefaultClusterName { name }).await.map(drop).map_err(refusal)
@@ -420,13 +420,20 @@ impl Node {
             if failure.is_none()
                 && let Err(error) = Membership::record_stop(directory.path())
             {
-                tracing::warn!(error, "a copy of the data directory will not be accepted");
+                tracing::warn!(
+                    error,
+                    "cannot record the clean shutdown: a node will refuse to start from a copy of this \
+                     data directory"
+                );
             }
             if failure.is_none()
                 && was_relaxed
                 && let Err(error) = recover::offsets::set_known(directory.path())
             {
-                tracing::warn!(%error, "streams will skip offsets at the next start");
+                tracing::warn!(
+                    %error,
+                    "cannot record the clean shutdown: streams will skip offsets at the next start"
+                );
             }
             drop(directory);
             failure
@@ -473,7 +480,7 @@ fn watch_disk_stalls(
 ) -> Result<(), StorageError> {
     log.watch_stalls(Duration::from_millis(limit_ms), move |is_stalled| {
         if is_stalled {
-            tracing::error!(limit_ms, "disk stalled: no confirms until it responds");
+            tracing::error!(limit_ms, "disk stalled: publisher confirms are delayed until it responds");
         } else {
             tracing::warn!("disk responds again");
         }

@@ -91,7 +91,7 @@ impl Repair<'_> {
         let (store, mut losses) = ColdStore::salvage_rows(&dir, options, part_count)?;
         losses.is_outdated |= was_outdated;
         if losses.is_outdated {
-            let reason = "an earlier start has rebuilt it with older rows".to_owned();
+            let reason = "an earlier start rebuilt it from outdated data".to_owned();
             losses.damage.get_or_insert(StorageError::DamagedStore { reason });
             let written =
                 fs::open_private(&path, Existing::Truncate).and_then(|_| File::open(&dir)?.sync_all());
@@ -138,7 +138,7 @@ impl Repair<'_> {
                 if stored.has_lost_records() {
                     tracing::warn!(
                         group = number,
-                        "salvage: a group without other replicas continues with what is readable"
+                        "salvage: a Raft group without other replicas continues with its readable data"
                     );
                     stored.accept_loss(node);
                 }
@@ -171,7 +171,7 @@ impl Repair<'_> {
 
 fn refusal(what: &str) -> StartError {
     StartError::Cluster(format!(
-        "the data directory is damaged, also in the data of {what}: restore a backup, or start with --salvage to keep \
-         everything readable; `warren check` says what that would lose"
+        "the data directory is damaged, including the data of {what}: restore a backup, or start with \
+         --salvage to keep everything readable; `warren check` shows what would be lost"
     ))
 }

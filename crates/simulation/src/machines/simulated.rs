@@ -261,7 +261,7 @@ async fn serve(
     // A start is bounded by what it reads. In a cluster, it also takes steps while it waits for the other nodes.
     let steps = if config.cluster.is_some() { 0 } else { work.steps };
     assert!(steps + work.disk_changes < 1_000 + work.bytes_read / 100, "a start does too much: {work:?}");
-    definitions::import_at_start(node.control(), vec![file], config.cluster.is_some()).await;
+    definitions::import_at_start(node.control(), vec![file], &config).await;
     node.accept_clients().map_err(|error| error.to_string())?;
     let listeners = HttpListeners::open(&config, None, limits).map_err(|error| error.to_string())?;
     let effective = Arc::new(ArcSwap::from_pointee(effective));

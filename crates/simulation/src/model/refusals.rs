@@ -113,7 +113,7 @@ impl Model {
             }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
             // docs/guides/clusters.md: "waits 5 s for these messages to leave, and then fails with 406."
-            (406, ..) if !text.contains("free disk space") && !text.contains("keeps committed messages") => {
+            (406, ..) if !text.contains("free disk space") && !text.contains("holds committed messages") => {
                 false
             }
             _ => {

@@ -224,7 +224,7 @@ impl Recovery<'_> {
             self.known.newest = Some(store.log);
         }
         if store.batch < self.known.required_batch {
-            let reason = "cold/ is older than log/, and lacks what a checkpoint has moved there since";
+            let reason = "cold/ is older than log/, and lacks data that a later checkpoint moved there";
             return self.salvage_or_fail(differ(reason), LostRecords::Released);
         }
         Ok(())
@@ -351,7 +351,7 @@ impl Recovery<'_> {
                         if let Some((head, body)) = original.read(&mut scan, &payload).map_err(unreadable)? {
                             self.replay(header.entry(head, Some(body)), position)?;
                         } else {
-                            let reason = "the record with the message of this one is damaged";
+                            let reason = "this record refers to a message in a damaged record";
                             let lost = LostRecords::One(header.entry(&payload, None));
                             self.salvage_or_fail(StorageError::corrupt(path, offset, reason), lost)?;
                             // Its index may be used again, so the record must stay lost if its body becomes readable.
@@ -442,7 +442,7 @@ impl Recovery<'_> {
         if !self.salvage {
             return Err(error);
         }
-        tracing::warn!("salvage: {error}");
+        tracing::warn!("skipping damaged data: {error}");
         self.reader.damage(&error, lost);
         Ok(())
     }

@@ -77,7 +77,7 @@ impl SegmentHeader {
     pub(super) fn read_from(file: &File, path: &Path, number: u64) -> Result<Self, StorageError> {
         let mut bytes = [0; HEADER_BYTES];
         match file.read_exact_at(&mut bytes, 0) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged(path, "is cut short")),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(damaged(path, "is truncated")),
             Err(error) => Err(StorageError::read(path, 0)(error)),
             Ok(()) => Self::decode(&bytes, path, number),
         }

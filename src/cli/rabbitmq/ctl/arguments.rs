@@ -65,7 +65,7 @@ pub(super) struct CommandOptions {
     pub(super) is_password_hashed: bool,
     #[arg(long)]
     pub(super) user: Option<String>,
-    #[arg(long = "global")]
+    #[arg(long = "global", alias = "across-all-vhosts")]
     pub(super) is_global: bool,
     #[arg(short = 'e', long)]
     pub(super) if_empty: bool,

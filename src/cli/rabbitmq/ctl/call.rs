@@ -143,7 +143,8 @@ impl<'a> Call<'a> {
             return Ok(());
         }
         let text = format!(
-            "{name} is not the node on this machine, which is {own}; run the command where it runs, or leave out -n"
+            "{name} is not the node on this machine, which is {own}; run the command on that node's \
+             machine, or omit -n"
         );
         Err(CliError::new(EXIT_UNAVAILABLE, text))
     }

@@ -172,8 +172,8 @@ fn check_password_for_puppet(call: &Call<'_>) -> Outcome {
         let (user, password) = pair.pair()?;
         Some(json!({"user": user, "password": password.text()?}))
     };
-    let unknown =
-        "this is Warren, not RabbitMQ; eval runs no Erlang, except the check of a password that Puppet sends";
+    let unknown = "this is Warren, not RabbitMQ; eval cannot run Erlang code, and supports only Puppet's \
+         password check";
     let login = login().ok_or_else(|| CliError::new(EXIT_USAGE, unknown))?;
     let is_accepted = call.client().call("POST", "local/authenticate", Some(&login))? == true;
     print_line(if is_accepted { "{ok,user}" } else { "{refused,\"invalid credentials\"}" });
@@ -358,7 +358,9 @@ fn enable_feature_flag(call: &Call<'_>) -> Outcome {
 fn hash_password(call: &Call<'_>) -> Outcome {
     call.announce("Will hash password {PASSWORD}");
     let hash = warren_server::rabbitmq_hash(&call.password()?);
-    call.print_value(&hash.map_err(|error| CliError::usage(format!("no random numbers: {error}")))?);
+    call.print_value(
+        &hash.map_err(|error| CliError::usage(format!("cannot generate random numbers: {error}")))?,
+    );
     Ok(())
 }
 

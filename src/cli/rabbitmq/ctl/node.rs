@@ -18,6 +18,7 @@ use crate::cli::terminal::Line;
 /// Time for which the commands that wait do so, unless `--timeout` is given. It is that of RabbitMQ's `await_startup`.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PASSED: &str = "The check has passed";
 const RUNNING: &str = concat!("Warren ", env!("CARGO_PKG_VERSION"), " is fully booted and running");
 
 #[rustfmt::skip]
@@ -37,8 +38,9 @@ pub(super) const COMMANDS: &[Command] = &[
     command("check_certificate_expiration", "", check_certificates),
     command("check_if_node_is_quorum_critical", "", |call| report(call, &["node-is-quorum-critical"])),
     command("check_if_node_is_mirror_sync_critical", "", |call| report(call, &["node-is-quorum-critical"])),
-    command("check_for_quorum_queues_without_an_elected_leader", "",
-        |call| report(call, &["quorum-queues-without-elected-leaders/vhost/{vhost}"])),
+    command("check_for_quorum_queues_without_an_elected_leader", "", check_leaders),
+    command("check_if_new_quorum_queue_replicas_have_finished_initial_sync", "", check_initial_sync),
+    command("check_if_cluster_has_classic_queue_mirroring_policy", "", check_mirroring_policies),
     command("await_startup", "", |call| await_check(call, "is-in-service")),
     // The control socket leads to the node, so the file with its process ID is not read.
     command("wait [FILE]", "", |call| await_check(call, "is-in-service")),
@@ -77,12 +79,18 @@ fn check(call: &Call<'_>, checks: &[&str]) -> Outcome {
 }
 
 fn report(call: &Call<'_>, checks: &[&str]) -> Outcome {
-    report_with(call, checks, "The check has passed")
+    print_verdict(call, check(call, checks), PASSED)
+}
+
+/// Fails if there are problems, and names them after `reason`.
+fn report_problems(call: &Call<'_>, reason: &str, problems: &[String]) -> Outcome {
+    let failure = || CliError::new(EXIT_UNAVAILABLE, format!("{reason}: {}", problems.join(", ")));
+    print_verdict(call, if problems.is_empty() { Ok(()) } else { Err(failure()) }, PASSED)
 }
 
 /// As in RabbitMQ, the JSON for a failed check goes to standard error.
-fn report_with(call: &Call<'_>, checks: &[&str], success: &str) -> Outcome {
-    match (check(call, checks), call.arguments().formatter()) {
+fn print_verdict(call: &Call<'_>, verdict: Outcome, success: &str) -> Outcome {
+    match (verdict, call.arguments().formatter()) {
         (Ok(()), Formatter::Json) => Line::json(&json!({"result": "ok", "message": success})).print(),
         (Ok(()), _) => call.remark(success),
         (Err(error), Formatter::Json) if error.code == EXIT_UNAVAILABLE => {
@@ -95,7 +103,30 @@ fn report_with(call: &Call<'_>, checks: &[&str], success: &str) -> Outcome {
 }
 
 fn check_running(call: &Call<'_>) -> Outcome {
-    report_with(call, &["is-in-service"], RUNNING)
+    print_verdict(call, check(call, &["is-in-service"]), RUNNING)
+}
+
+fn check_leaders(call: &Call<'_>) -> Outcome {
+    let scope = if call.options().is_global { "all-vhosts" } else { "vhost/{vhost}" };
+    report(call, &[&format!("quorum-queues-without-elected-leaders/{scope}")])
+}
+
+/// A new replica becomes a voter as soon as it has caught up with its leader.
+fn check_initial_sync(call: &Call<'_>) -> Outcome {
+    let cluster = call.get("cluster")?;
+    let is_new = |member: &Value| member["node"] == cluster["reporting_node"] && member["is_voter"] == false;
+    let groups = items(&cluster["groups"]).iter().filter(|group| items(&group["members"]).iter().any(is_new));
+    let numbers: Vec<_> = groups.map(|group| field_text(group, "group")).collect();
+    report_problems(call, "The replicas of these Raft groups on this node are still catching up", &numbers)
+}
+
+fn check_mirroring_policies(call: &Call<'_>) -> Outcome {
+    let lists = [call.get("policies")?, call.get("operator-policies")?];
+    let mirroring = lists.iter().flat_map(items).filter(|policy| !policy["definition"]["ha-mode"].is_null());
+    let names: Vec<_> = mirroring
+        .map(|policy| format!("'{}' in vhost '{}'", field_text(policy, "name"), field_text(policy, "vhost")))
+        .collect();
+    report_problems(call, "These policies enable classic queue mirroring", &names)
 }
 
 fn check_certificates(call: &Call<'_>) -> Outcome {

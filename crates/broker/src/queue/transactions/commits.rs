@@ -29,8 +29,7 @@ use crate::undeliverable::ObjectName;
 
 const NO_ROOM: &str = "has no room: its vhost has reached max-stored-bytes, or at-least-once dead letters use up its \
                        length limit";
-const ABANDONED: &str =
-    "has got the transaction too late, and its other queues have taken their messages back";
+const ABANDONED: &str = "received the transaction too late: the other queues have already rolled it back";
 
 /// Everything that a transaction does in one queue.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -396,7 +396,7 @@ fn a_queue_names_the_policy_keys_that_have_no_effect_on_it() {
     let quorum = || vec![("x-queue-type", string("quorum"))];
     let cases = [
         (vec![], ("ha-mode", string("all")), "not in a cluster"),
-        (vec![], ("ha-sync-mode", string("manual")), "synchronize"),
+        (vec![], ("ha-sync-mode", string("manual")), "synchronise"),
         (vec![], ("ha-sync-mode", string("automatic")), ""),
         (vec![], ("queue-mode", string("lazy")), "move to disk"),
         (vec![], ("federation-upstream", string("u")), ""),
@@ -405,7 +405,7 @@ fn a_queue_names_the_policy_keys_that_have_no_effect_on_it() {
             ("federation-upstream", string("u")),
             "order",
         ),
-        (vec![("x-delivery-rate", int(5))], ("federation-upstream", string("u")), "limits for deliveries"),
+        (vec![("x-delivery-rate", int(5))], ("federation-upstream", string("u")), "limits on deliveries"),
         (
             vec![("x-message-deduplication", AMQPValue::Boolean(true))],
             ("federation-upstream", string("u")),

@@ -57,6 +57,7 @@ pub(crate) struct ClusterView {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeView {
+    pub(crate) name: String,
     pub(crate) is_up: bool,
     pub(crate) intent: NodeIntent,
     pub(crate) placement: Placement,
@@ -275,9 +276,10 @@ impl Planner {
         for (node, since_ms) in &self.down_since_ms {
             if now_ms.saturating_sub(*since_ms) >= limit_ms && self.absent.insert(*node) {
                 tracing::warn!(
-                    node,
-                    "a node has been down for cluster.rebuild_after_s: rebuilding its replicas where there is a \
-                     spare node. Start it, or remove it with `warren cluster forget`"
+                    node = view.nodes[node].name,
+                    "a node has been down for longer than cluster.rebuild_after_s: rebuilding its replicas \
+                     on spare nodes, if there are any. Start the node, or remove it with `warren cluster \
+                     forget`"
                 );
             }
         }

@@ -66,8 +66,8 @@ impl Environment for FakeEnvironment {
 
     fn save_members(&self, _: Vec<KnownMember>) {}
 
-    fn unreplicated_queues(&self, _: NodeId) -> u64 {
-        self.state().unreplicated_queues
+    fn unreplicated_queues(&self, _: NodeId) -> Vec<String> {
+        (0..self.state().unreplicated_queues).map(|number| format!("q{number}")).collect()
     }
 
     async fn unmigrated_queues(&self) -> u64 {

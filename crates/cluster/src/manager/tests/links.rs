@@ -49,7 +49,11 @@ async fn a_requested_transfer_is_refused_while_the_successor_lacks_a_link() {
     cluster.state().cut_links.insert((2, 3));
     let transfer = || AdminRequest::TransferLeadership { group: 5, node: "node2".to_owned() };
     let problem = cluster.command(1, transfer()).await.unwrap_err();
-    assert!(problem.starts_with("node1 keeps group 5, because node 'node2' is not connected"), "{problem}");
+    assert!(
+        problem
+            .starts_with("node 'node1' remains the leader of group 5, because node 'node2' is not connected"),
+        "{problem}"
+    );
     assert_eq!(cluster.state().groups[5].0, 1);
     cluster.state().cut_links.clear();
     cluster.command(1, transfer()).await.unwrap();

@@ -15,7 +15,7 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
     assert!(cluster.state().members.contains_key(&3));
     let text =
         cluster.command(1, AdminRequest::Forget { node: "node3".to_owned(), force: false }).await.unwrap();
-    assert!(text.ends_with("2 durable queues without other replicas were deleted"), "{text}");
+    assert!(text.ends_with("These unreplicated queues were deleted: q0, q1."), "{text}");
     assert_eq!(cluster.join("node3", 33).await.unwrap().node, 4);
 }
 
@@ -128,7 +128,7 @@ async fn one_node_continues_alone_if_all_others_are_lost() {
     assert!(problem.starts_with("a majority of the nodes is up"), "{problem}");
     cluster.state().down.insert(3);
     let problem = continue_alone().await.unwrap_err();
-    assert!(problem.contains("others are up, too: node 'node2'"), "{problem}");
+    assert!(problem.contains("other nodes are also up: node 'node2'"), "{problem}");
     cluster.state().down.insert(2);
     let text = continue_alone().await.unwrap();
     assert!(text.starts_with("node1 continues alone") && text.contains("node 'node5'"), "{text}");

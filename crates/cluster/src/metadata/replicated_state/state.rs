@@ -211,7 +211,10 @@ impl MetadataState {
             MetadataCommand::NodeUp { node, run } => {
                 let known = self.members.get(*node)?;
                 if *run < known.run {
-                    return Err(precondition_failed(format!("run {run} of node {node} has ended")));
+                    let name = &known.name;
+                    return Err(precondition_failed(format!(
+                        "node '{name}' has restarted since it sent this request"
+                    )));
                 }
                 if (*run, true) != (known.run, known.is_up) {
                     self.node_up(NodeRun { node: *node, run: *run }, context);

@@ -371,7 +371,10 @@ async fn connections_of_earlier_runs_are_rejected() {
     let hello = link_handshake::new_hello(&identity(1, 12), handshake::Purpose::Link, 2, 9).unwrap();
     let problem =
         link_handshake::dial(&options, &two.address.to_string(), &hello).await.unwrap_err().to_string();
-    assert!(problem.contains("is in run 12 but was already in run 13"), "{problem}");
+    assert!(
+        problem.contains("start number 12, but the cluster has already seen start number 13"),
+        "{problem}"
+    );
 }
 
 /// Returns the error of the first node when it connects to the second one.
@@ -394,8 +397,8 @@ async fn rejected_nodes_receive_the_reason() {
     let text = dial_error(valid(), |hello| hello.from.cluster = "other".to_owned(), valid()).await;
     assert_eq!(
         text,
-        "rejected by the other node: node n1 belongs to the cluster \"other\", node n2 to the cluster \
-         \"test\""
+        "rejected by the other node: node 'n1' belongs to the cluster \"other\", but node 'n2' belongs \
+         to the cluster \"test\""
     );
     let text = dial_error(valid(), |hello| hello.to = 3, valid()).await;
     assert_eq!(

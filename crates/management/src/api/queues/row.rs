@@ -69,7 +69,8 @@ impl Row {
     ) -> Result<(), S::Error> {
         let features = stats.features.as_deref();
         let stream = features.and_then(|features| features.stream.as_ref());
-        let waits = "The policy changes tenants or message groups. It takes effect when the queue is empty.";
+        let waits =
+            "The policy changes tenants or message groups. The change takes effect when the queue is empty.";
         let waiting = features.filter(|features| features.is_policy_waiting).map(|_| waits.to_owned());
         let replicas = self.queue.is_clustered.then_some(self.queue.members.len());
         let mut problems = self.queue.entry.policy_problems(replicas);

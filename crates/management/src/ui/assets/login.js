@@ -44,13 +44,13 @@ function loginError(error, kind) {
     if (error.status === 401 || error.status === 403) {
         const text =
             kind === 'password'
-                ? 'Wrong user name or password, or the user has no tag for the management UI.'
+                ? 'Wrong user name or password, or the user lacks a tag that allows access to the web UI, such as “management”.'
                 : 'The token was rejected.';
         return /not.?auth|unauthor|login failed|not allowed|not_management_user/i.test(error.message)
             ? text
             : `${text} (${error.message})`;
     }
-    return error.status ? `Login failed: ${error.message} (${error.status})` : 'The broker does not respond.';
+    return error.status ? `Login failed: ${error.message} (${error.status})` : 'The broker is not responding.';
 }
 
 function view(state, { submit, choose }) {

@@ -43,7 +43,7 @@ function unreachable(error) {
             h(
                 'div',
                 { class: 'card' },
-                h('h1', {}, 'The broker does not respond'),
+                h('h1', {}, 'The broker is not responding'),
                 h('p', { class: 'sub' }, error.message),
                 h('p', {}, h('button', { class: 'button primary', type: 'button', on: { click: start } }, 'Try again')),
             ),

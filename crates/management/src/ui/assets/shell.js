@@ -60,7 +60,7 @@ async function openPage(segments, query, address) {
         if (shell?.open !== open) return;
         // After an upgrade, the server may no longer have this file.
         if (module.error) {
-            shell.problem = new Error('a script is missing, reload the page');
+            shell.problem = new Error('a script could not be loaded; reload the page');
             return draw();
         }
         const isOpen = () => shell?.open === open;
@@ -207,7 +207,7 @@ function body(open) {
         open.found ? (open.found.page.title ?? open.found.parameters.name) : 'Page not found',
     );
     if (open.found && !may(open.found.page.needs))
-        return [h('div', { class: 'title' }, heading), h('p', {}, `This page requires the tag ${open.found.page.needs}.`)];
+        return [h('div', { class: 'title' }, heading), h('p', {}, `This page requires the user tag “${open.found.page.needs}”.`)];
     return h('div', { class: 'title' }, heading);
 }
 

@@ -151,7 +151,7 @@ pub fn check_requested_replicas(
     }
     let obstacle = match capacity.zones.nodes() {
         nodes if nodes < replicas => format!("the number of nodes is {nodes}. Add nodes"),
-        _ => "they would lose their majority with the largest zone. Add nodes to the other zones".to_owned(),
+        _ => "losing the largest zone would cost their majority. Add nodes to the other zones".to_owned(),
     };
     let (kind, name, vhost) = object;
     // The object comes last, because a long name would push the remedy out of the 255 bytes of a reply text.

@@ -186,7 +186,7 @@ impl Requester {
     fn warn_dropping(&self) {
         if !self.is_dropping.swap(true, Ordering::Relaxed) {
             let (connection, channel) = (self.link.id, self.channel);
-            tracing::warn!(connection, channel, "a client does not read its direct replies: dropping them");
+            tracing::warn!(connection, channel, "a client is not reading its direct replies: dropping them");
         }
     }
 }

@@ -27,8 +27,10 @@ impl OutOfService {
             // RabbitMQ's text.
             Self::Drained => "Node was put into maintenance mode",
             Self::Leaving => "this node is leaving its cluster; connect to another node",
-            Self::Isolated => "this node does not reach a majority of its cluster; connect to another node",
-            Self::Forming => "this node is new, and the groups of its cluster do not have their replicas yet",
+            Self::Isolated => "this node cannot reach a majority of its cluster; connect to another node",
+            Self::Forming => {
+                "this node is new, and the cluster's Raft groups do not have all their replicas yet"
+            }
         }
     }
 

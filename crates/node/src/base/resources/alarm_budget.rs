@@ -88,9 +88,9 @@ impl Resources {
             tracing::warn!(
                 reason = alarms.reason(),
                 budget_bytes = budget.bytes_max,
-                "the exceptions to an alarm exceed limits.alarm_budget_bytes or the room on the disk: closing clients \
-                 and commits may wait, and events, traces and the messages of clients that have gone may be dropped; \
-                 end the alarm"
+                "writes that are allowed during an alarm have used up limits.alarm_budget_bytes or the free \
+                 disk space: commits and closing connections may be blocked, and events, traces and messages \
+                 from disconnected clients may be dropped; free memory or disk space to clear the alarm"
             );
         }
         passes

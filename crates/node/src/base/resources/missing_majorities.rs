@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use warren_platform::sync::lock;
 
 /// The reason in `connection.blocked`.
-pub(crate) const NO_MAJORITY: &str = "the cluster has no majority for queues of this node's publishers";
+pub(crate) const NO_MAJORITY: &str =
+    "the cluster has no majority for queues that this node's clients publish to";
 
 /// A majority that publishers need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

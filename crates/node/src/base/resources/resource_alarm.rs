@@ -185,10 +185,13 @@ impl Shared {
         for (resource, name, is_on) in alarms {
             let (has_changed, is_last) = self.resources.alarms.track_full_node(resource, node, is_on);
             if has_changed && is_on {
-                tracing::warn!(node, "{name} alarm on another node: publishers are blocked");
+                tracing::warn!(
+                    node = self.node_name(node),
+                    "{name} alarm on another node: publishers are blocked"
+                );
                 self.connections.notify_all(|| ClientInput::AlarmsChanged);
             } else if has_changed {
-                tracing::warn!(node, "{name} alarm on another node cleared");
+                tracing::warn!(node = self.node_name(node), "{name} alarm on another node cleared");
             }
             if is_last {
                 self.unblock_publishers();
@@ -236,7 +239,7 @@ mod tests {
         alarms.missing_majorities.begin_wait(Majority::Metadata);
         alarms.missing_majorities.begin_wait(Majority::Metadata);
         alarms.set(Resource::Memory, true);
-        let reason = "the cluster has no majority for queues of this node's publishers";
+        let reason = "the cluster has no majority for queues that this node's clients publish to";
         assert_eq!(alarms.reason(), Some(reason));
         assert!(!alarms.end_wait_for_metadata());
         assert_eq!(alarms.reason(), Some(reason), "another connection still waits");

@@ -60,32 +60,44 @@ macro_rules! reasons {
 }
 
 reasons! {
-    OtherProtocol "other_protocol" "check the client's protocol, its port, and whether it should use TLS",
-    HandshakeFailed "handshake_failed" "compare the client's settings for TLS, login and limits with those of the listener",
-    LoginRefused "login_refused" "give the client the current password, token or certificate of an existing user",
+    OtherProtocol "other_protocol"
+        "check that the client uses the right protocol and TLS setting for this port",
+    HandshakeFailed "handshake_failed"
+        "check that the client's TLS settings, login mechanism and connection tuning match the listener",
+    LoginRefused "login_refused"
+        "check that the user exists and that the client has its current password, token or certificate",
     ConnectionRefused "connection_refused"
-        "check the name of the vhost, the user's permissions in it, and the limits for connections",
-    AccessRefused "access_refused" "grant the permission, or correct the name that the client uses",
+        "check the vhost name, the user's permissions in that vhost, and the connection limits",
+    AccessRefused "access_refused"
+        "grant the user the missing permission, or correct the queue or exchange name in the client",
     NotFound "not_found" "correct the name in the client, or declare the object before the client uses it",
     PreconditionFailed "precondition_failed" "correct the request in the client",
-    Locked "locked" "another connection uses the queue exclusively: wait for its end, or use another queue",
-    InvalidMessage "invalid_message" "correct the message in its publisher",
+    Locked "locked"
+        "another connection uses the queue exclusively: wait until it closes, or use another queue",
+    InvalidMessage "invalid_message" "fix the publisher so that it sends valid messages",
     LimitReached "limit_reached" "close the channels that are no longer needed, or raise the limit",
-    ProtocolError "protocol_error" "correct the client; in AMQP, a common cause is a channel that several threads share",
-    Unavailable "unavailable" "the client has made no mistake, and should try again",
-    ClosedByBroker "closed_by_broker" "the client should connect again",
+    ProtocolError "protocol_error"
+        "fix the client; in AMQP, a common cause is sharing one channel between threads",
+    Unavailable "unavailable"
+        "the request was valid, but the broker could not serve it: the client should retry",
+    ClosedByBroker "closed_by_broker" "the client should reconnect",
     MissedHeartbeats "missed_heartbeats"
-        "do long work outside the thread that serves the connection, or raise the heartbeat timeout; also check the network",
-    NotReading "not_reading" "let the client read its socket, and give its consumers a prefetch count",
+        "move long-running work off the connection's I/O thread, or raise the heartbeat timeout; also check \
+         the network",
+    NotReading "not_reading"
+        "make sure that the client keeps reading from its socket, and set a prefetch count for its \
+         consumers",
     ConnectionLost "connection_lost"
-        "read the log of the client, which may have crashed; also check the idle timeouts of proxies",
+        "check the client's log for a crash, and the idle timeouts of proxies and load balancers",
     AckTimeout "ack_timeout" "acknowledge each message, or raise the consumer timeout for long jobs",
     ConsumerCancelled "consumer_cancelled" "declare the queue again, and start a new consumer",
-    PublishRefused "publish_refused" "let the publisher use confirms, and repeat the messages that are refused",
+    PublishRefused "publish_refused"
+        "enable publisher confirms, and republish the messages that the broker nacks",
     DelayIgnored "delay_ignored" "publish to an exchange of the type x-delayed-message",
     RejectedAgain "rejected_again"
-        "let the consumer read the count in the header x-death, and set the message aside after some attempts",
-    TakenOver "taken_over" "if two devices use this MQTT client ID, give each one an ID of its own",
+        "limit the retries: have the consumer check the count in the x-death header, and park the message \
+         after a few attempts",
+    TakenOver "taken_over" "if two devices share this MQTT client ID, give each device a unique ID",
 }
 
 impl FailureReason {

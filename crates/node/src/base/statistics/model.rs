@@ -500,6 +500,8 @@ pub struct GroupStats {
     /// Raft term.
     pub term: u64,
     pub commit: u64,
+    /// Index of the last entry in this node's log. Unlike `commit`, it does not fall with a restart.
+    pub last_index: u64,
     /// Index of the last entry that this node has applied.
     pub applied: u64,
     pub queues: u64,

@@ -11,7 +11,7 @@ pub(crate) fn certificate_refusal(error: &io::Error) -> Option<(&'static str, &'
         Error::NoCertificatesPresented => {
             return Some((
                 "the client has sent no certificate",
-                "give it one that an authority in tls.ca has signed, or set tls.verify to \"optional\"",
+                "give the client a certificate signed by a CA in tls.ca, or set tls.verify to \"optional\"",
             ));
         }
         Error::InvalidCertificate(problem) => problem,
@@ -21,25 +21,30 @@ pub(crate) fn certificate_refusal(error: &io::Error) -> Option<(&'static str, &'
     let is_other = |name| format!("{problem:?}").contains(name);
     Some(match problem {
         UnknownIssuer | BadSignature => (
-            "no authority in tls.ca has signed it",
-            "add its authority to tls.ca, and let the client send its intermediate certificates",
+            "the certificate is not signed by a CA in tls.ca",
+            "add the issuing CA to tls.ca, and make sure that the client sends its intermediate \
+             certificates",
         ),
         Expired | ExpiredContext { .. } => {
-            ("it has expired", "renew it, or correct the clock of this machine")
+            ("the certificate has expired", "renew it, or correct the clock of this machine")
         }
         NotValidYet | NotValidYetContext { .. } => {
-            ("it is not valid yet", "compare the clocks of issuer and broker")
+            ("the certificate is not valid yet", "check the clocks of the issuer and the broker")
         }
-        InvalidPurpose | InvalidPurposeContext { .. } => {
-            ("it is not meant for clients", "issue it with extendedKeyUsage = clientAuth")
-        }
+        InvalidPurpose | InvalidPurposeContext { .. } => (
+            "the certificate is not valid for client authentication",
+            "issue it with extendedKeyUsage = clientAuth",
+        ),
         _ if is_other("UnsupportedCertVersion") => (
-            "it has X.509 version 1",
+            "the certificate uses X.509 version 1",
             "issue it with an extension, such as extendedKeyUsage = clientAuth, which makes it version 3",
         ),
         _ if is_other("CaUsedAsEndEntity") => {
-            ("it is the certificate of an authority", "issue one with basicConstraints = CA:FALSE")
+            ("the certificate is a CA certificate", "issue one with basicConstraints = CA:FALSE")
         }
-        _ => ("it is invalid", "check it with `openssl verify -purpose sslclient -CAfile CA CERTIFICATE`"),
+        _ => (
+            "the certificate is invalid",
+            "check it with `openssl verify -purpose sslclient -CAfile CA CERTIFICATE`",
+        ),
     })
 }

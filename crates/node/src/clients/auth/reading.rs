@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
             }
             (ObjectKind::Exchange, LOG_EXCHANGE) if vhost == EVENT_VHOST && !is_administrator() => {
                 Err(refused(kind, name)
-                    .with_hint("the log is about all vhosts, so it needs the tag administrator"))
+                    .with_hint("the log covers all vhosts, so reading it requires the tag administrator"))
             }
             _ => Ok(()),
         };

@@ -405,7 +405,7 @@ fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
         ConsumeError::OtherPartition => invalid_argument(
             PARTITION_INDEX,
             entry,
-            "the other consumers have another index; give all of them the same one, or none",
+            "the other consumers use a different index; use the same index for all, or omit it",
         ),
         ConsumeError::Exclusive => {
             let text = format!("queue '{}' in vhost '{}' in exclusive use", entry.name, entry.vhost);

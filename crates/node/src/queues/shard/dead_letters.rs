@@ -294,7 +294,7 @@ impl Transfers {
                 vhost = &*source.vhost,
                 source_queue = &*source.name,
                 count,
-                "queue deleted before its dead letters had arrived: they may be lost"
+                "queue deleted before its dead letters had reached their target queues: they may be lost"
             );
         }
         if slot.queue.pending_commits() > 0 {
@@ -302,7 +302,8 @@ impl Transfers {
                 vhost = &*source.vhost,
                 source_queue = &*source.name,
                 transactions = slot.queue.pending_commits(),
-                "queue deleted while it sent the messages of transactions: a crash before their arrival loses them"
+                "queue deleted while it was forwarding committed messages to other queues: they are lost if \
+                 the node crashes before they arrive"
             );
         }
     }

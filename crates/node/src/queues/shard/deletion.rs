@@ -188,7 +188,8 @@ impl Slot {
                 vhost = &*entry.vhost,
                 exchange,
                 count,
-                "waiting messages were dropped with their exchange: to keep them over a restart, declare it as durable"
+                "waiting messages were dropped with their exchange: to keep such messages across a restart, \
+                 declare the exchange as durable"
             );
         } else if count > 0 {
             tracing::info!(

@@ -73,7 +73,12 @@ impl Slot {
             (&*self.entry.vhost, &*self.entry.name, settings.check_queue.as_deref()?);
         let target = shared.topology().queue(vhost, name).map(|queue| queue.target());
         if target.is_none() && self.warnings.is_due(now_ms) {
-            tracing::warn!(vhost, exchange, queue = name, "transaction checks are lost: declare their queue");
+            tracing::warn!(
+                vhost,
+                exchange,
+                queue = name,
+                "transaction checks are dropped, because the check queue does not exist: declare it"
+            );
             shared.events.emit("transaction.check_queue.missing", || {
                 vec![("vhost", text(vhost)), ("exchange", text(exchange)), ("queue", text(name))]
             });

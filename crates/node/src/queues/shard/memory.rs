@@ -256,8 +256,8 @@ impl Shard {
                 queue = &*entry.name,
                 number = entry.id.0,
                 first,
-                "messages of a queue are missing or damaged on disk, so its delivery stops at them: restart with \
-                 --salvage to drop only them, or purge or delete the queue"
+                "messages of a queue are missing or damaged on disk, so delivery stops at the first of \
+                 them: restart with --salvage to drop only these messages, or purge or delete the queue"
             );
         }
     }

@@ -50,8 +50,8 @@ impl MessageIdAccount {
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 limit_bytes,
-                "too many message IDs: the queues with most of them forget the oldest; reduce \
-                 x-cache-size, or raise memory.message_ids_bytes"
+                "too many message IDs for deduplication: the queues with the most IDs evict their oldest; \
+                 reduce x-cache-size, or raise memory.message_ids_bytes"
             );
         }
         let sizes = slots.iter().map(|(id, slot)| (slot.id_bytes, *id)).filter(|(bytes, _)| *bytes > 0);

@@ -34,7 +34,7 @@ impl Slot {
                     vhost,
                     queue,
                     stream = trace::STREAM,
-                    "trace entries are lost: their stream is missing or overloaded"
+                    "trace entries are dropped: the trace stream is missing or overloaded"
                 );
             }
             return;
@@ -81,7 +81,8 @@ impl Slot {
                     queue = name,
                     consumer,
                     count,
-                    "a consumer has missed messages that retention deleted: keep them longer or consume faster"
+                    "a consumer has missed messages that retention deleted: increase the stream's \
+                     retention, or consume faster"
                 );
             }
             Notice::SequenceGap { producer, from, to, count } => {
@@ -92,7 +93,7 @@ impl Slot {
                     from,
                     to,
                     count,
-                    "messages of a producer are missing"
+                    "messages of a producer are missing: its sequence numbers have a gap"
                 );
                 emit(
                     "queue.sequence.gap",

@@ -29,7 +29,7 @@ impl Slot {
     pub(super) fn restore_stop(&mut self, stopped: &StoppedParts, config: &Config) {
         let entry = &self.entry;
         if config.recovery.is_without_queue(&entry.vhost, &entry.name) && stopped.queue(entry.id).is_none() {
-            stopped.add_queue(entry, QueueStop::Intact, "recovery.without_queues names it");
+            stopped.add_queue(entry, QueueStop::Intact, "it is listed in recovery.without_queues");
         }
         let stop = stopped.queue(entry.id);
         self.is_stopped = stop.is_some();

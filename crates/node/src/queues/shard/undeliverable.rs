@@ -460,7 +460,7 @@ fn write_line(source: &ReportedSource, event: Event, count: u64) {
     let fate = if is_kept {
         "are kept (warren undeliverable list)"
     } else {
-        "were dropped, because they are transient or keeping is turned off"
+        "were dropped, because they are transient or keeping undeliverable messages is disabled"
     };
     let [source_queue, source_exchange] = [false, true].map(|is_exchange| {
         (is_exchange == (source.object.kind == SourceKind::Exchange)).then_some(&*source.object.name)

@@ -88,11 +88,12 @@ impl AlterationPreview {
         }
         let loss = match (&forecast, &obstacle, expires_ms) {
             (Ok(it), Some(reason), _) if it.expired + it.dropped > 0 => Some(format!(
-                "This change discards {} at once, because {reason}.",
+                "This change discards {} immediately, because {reason}.",
                 count(it.expired + it.dropped, "message")
             )),
             (Ok(it), Some(reason), _) if it.endangered > 0 => Some(format!(
-                "This change discards {} if consumers return their unacknowledged messages, because {reason}.",
+                "This change discards {} if consumers requeue their unacknowledged messages, because \
+                 {reason}.",
                 count(it.endangered, "message")
             )),
             (Ok(it), Some(reason), _) if loses_route && it.messages > 0 => Some(format!(

@@ -106,9 +106,10 @@ impl ClusterAdmin {
                 self.shared.connections.drain.set(on).await;
                 Ok(match on {
                     true => format!(
-                        "{name} accepts no clients and closes its connections, until it restarts or `warren cluster drain --end`"
+                        "node '{name}' accepts no clients and closes its connections until it restarts or \
+                         you run `warren cluster drain --end`"
                     ),
-                    false => format!("{name} is in service"),
+                    false => format!("node '{name}' is in service"),
                 })
             }
             _ => Err("this node is not clustered".to_owned()),

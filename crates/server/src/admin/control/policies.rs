@@ -96,8 +96,9 @@ pub(super) fn check_match_time(
         std::hint::black_box(policies.find_again(object.kind, &object.name, object.policy.as_ref()));
         if timer.is_over_after(matches) {
             return Err(ControlError::Invalid(format!(
-                "the policies after '{name}' take more than {limit_ms} ms to match its names in vhost '{vhost}' \
-                 (limits.policy_match_ms); delete the slow ones first, from the lowest priority up"
+                "matching the queues and exchanges of policy '{name}' against the remaining policies in \
+                 vhost '{vhost}' takes more than {limit_ms} ms (limits.policy_match_ms); delete the slow \
+                 policies first, starting with the lowest priority"
             )));
         }
     }

@@ -127,7 +127,8 @@ impl Control {
             && spec.definition.contains(&format!(":{HIDDEN_PASSWORD}@"))
         {
             return Err(format!(
-                "{} '{name}' has the hidden password of another user: replace {HIDDEN_PASSWORD} by the password",
+                "{} '{name}' has a hidden password that another user set: replace {HIDDEN_PASSWORD} with \
+                 the password",
                 component.name()
             ));
         }

@@ -48,12 +48,17 @@ impl Budgets {
     /// Reports the vhosts that were not examined completely, because a short list of findings would otherwise look healthy.
     pub(super) fn report_exceeded(&self, report: &mut Report) {
         for (vhost, _) in self.by_vhost.iter().filter(|(_, budget)| budget.rules.is_exceeded()) {
-            report.add(FindingKind::UnexaminedVhost, (ObjectType::Vhost, Some(vhost), vhost), "", || Advice {
-                summary: "The vhost is too complex to be examined completely.".to_owned(),
-                evidence: "The search was stopped, so findings about routes and settings may be missing.".to_owned(),
-                remedy: "Delete the bindings, exchanges and policies that are not needed, or divide the vhost.".to_owned(),
-                command: AdvisedCommand::ListExchanges { vhost }.line(),
-                since_ms: None,
+            report.add(FindingKind::UnexaminedVhost, (ObjectType::Vhost, Some(vhost), vhost), "", || {
+                Advice {
+                    summary: "The vhost is too large to check completely.".to_owned(),
+                    evidence:
+                        "The checks reached their work limit, so findings about routing and settings may \
+                         be missing."
+                            .to_owned(),
+                    remedy: "Delete unused bindings, exchanges and policies, or split the vhost.".to_owned(),
+                    command: AdvisedCommand::ListExchanges { vhost }.line(),
+                    since_ms: None,
+                }
             });
         }
     }

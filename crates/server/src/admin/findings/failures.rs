@@ -51,7 +51,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, budgets: &Budgets, r
         report.add_or_note(!may_be_intended(entry, topology, budgets), kind, object, &topic, || Advice {
             summary: format!("{} {event}.", subject(client)),
             evidence: format!(
-                "{} in {}, last {} ago: {}.{}",
+                "{} in {}, most recently {} ago: {}.{}",
                 count(episode.count, "time"),
                 duration(episode.last_ms - episode.since_ms),
                 duration(survey.now_ms.saturating_sub(episode.last_ms)),
@@ -127,20 +127,20 @@ fn meaning(failure: &Failure) -> Option<(FindingKind, &'static str)> {
     use FailureReason::*;
     use FindingKind::{DroppedClient, RefusedClient, RefusedRequest};
     Some(match failure.reason {
-        OtherProtocol => (RefusedClient, "speaks another protocol"),
+        OtherProtocol => (RefusedClient, "connects with the wrong protocol"),
         HandshakeFailed | ConnectionRefused => (RefusedClient, "cannot connect"),
         LoginRefused => (RefusedClient, "cannot log in"),
         AccessRefused => (RefusedRequest, "lacks a permission"),
         NotFound => (RefusedRequest, "uses a queue or exchange that does not exist"),
         PreconditionFailed | ProtocolError => (RefusedRequest, "repeats an invalid request"),
-        Locked => (RefusedRequest, "tries to use a queue that another one has locked"),
+        Locked => (RefusedRequest, "tries to use a queue that another client has locked"),
         LimitReached => (RefusedRequest, "opens too many channels"),
         InvalidMessage => (FindingKind::InvalidMessages, "publishes invalid messages"),
-        MissedHeartbeats => (DroppedClient, "misses its heartbeats, and loses its connection"),
-        NotReading => (DroppedClient, "stops reading, and loses its connection"),
+        MissedHeartbeats => (DroppedClient, "is disconnected because it misses heartbeats"),
+        NotReading => (DroppedClient, "is disconnected because it stops reading from its socket"),
         ConnectionLost => (DroppedClient, "disappears without closing its connection"),
         AckTimeout => (DroppedClient, "does not acknowledge messages in time"),
-        ConsumerCancelled => (DroppedClient, "loses the queue of its consumer"),
+        ConsumerCancelled => (DroppedClient, "has its consumer cancelled by the broker"),
         PublishRefused if failure.detail != RefusalReason::Alarm.name() => {
             (FindingKind::RefusedPublishes, "publishes messages that are not stored")
         }
@@ -193,7 +193,7 @@ fn addition(
         (reason, _, Some(FailureObject::Queue(name)))
             if reason.is_timeout() || reason == FailureReason::ConnectionLost =>
         {
-            Some(format!(" Its messages of queue '{name}' are delivered again each time."))
+            Some(format!(" Its unacknowledged messages from queue '{name}' are redelivered each time."))
         }
         // This hint may contain names, which a remedy must not.
         (reason, ..) => (failure.hint != reason.hint()).then(|| format!(" {}", sentence(&failure.hint))),

@@ -35,10 +35,10 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
             format!("It is connected, but {problem}.")
         }
         (ShovelState::Running, Some(problem), _) if is_still || status.refused > 0 => {
-            format!("It holds {}: {problem}.", messages(status.pending))
+            format!("It has {} pending: {problem}.", messages(status.pending))
         }
         (ShovelState::Running, ..) if is_still && status.pending > 0 => {
-            format!("It holds {} that the destination does not confirm.", messages(status.pending))
+            format!("It is waiting for the destination to confirm {}.", messages(status.pending))
         }
         (ShovelState::Running, ..) => return,
         (_, _, Some(error)) => format!("Its last error was: {error}."),
@@ -55,9 +55,9 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
             || Advice {
                 summary: format!("The federation link from upstream '{}' makes no progress.", link.upstream),
                 evidence,
-                remedy:
-                    "Repair the end that fails, or correct the upstream. Until then, messages wait there."
-                        .to_owned(),
+                remedy: "Fix the problem on the failing broker, or correct the upstream's definition. \
+                         Until then, messages stay upstream."
+                    .to_owned(),
                 command: AdvisedCommand::ListFederationLinks { vhost }.line(),
                 since_ms: None,
             },
@@ -67,9 +67,9 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
     report.add(FindingKind::StuckShovel, object, "", || Advice {
         summary: "The shovel makes no progress.".to_owned(),
         evidence,
-        remedy:
-            "Repair the end that fails, or correct or delete the shovel. Its messages stay at the source."
-                .to_owned(),
+        remedy: "Fix the problem at the source or destination, or correct or delete the shovel. Until \
+                 then, messages stay at the source."
+            .to_owned(),
         command: AdvisedCommand::ListShovels { vhost }.line(),
         since_ms: None,
     });
@@ -77,8 +77,10 @@ fn stuck_shovel(status: &ShovelStatus, forwarded_before: Option<u64>, report: &m
 
 fn too_many_links(vhost: &str, report: &mut Report) {
     report.add(FindingKind::StuckLink, (ObjectType::Vhost, Some(vhost), vhost), "", || Advice {
-        summary: "Some federation links do not run.".to_owned(),
-        evidence: "The policies of the vhost ask for more links than fit into its memory, or take too long to match.".to_owned(),
+        summary: "Some federation links are not running.".to_owned(),
+        evidence: "The vhost's policies require more links than its memory quota allows, or their patterns \
+                   take too long to match."
+            .to_owned(),
         remedy: "Federate fewer queues or use fewer upstreams, or raise memory.vhost_bytes.".to_owned(),
         command: AdvisedCommand::ListFederationLinks { vhost }.line(),
         since_ms: None,
@@ -97,11 +99,11 @@ fn transactions_in_doubt(surveyed: &SurveyedQueue, report: &mut Report) -> Optio
         || Advice {
             summary: "Transactional messages were neither committed nor rolled back.".to_owned(),
             evidence: format!(
-                "In doubt: {}. All checks in queue '{check_queue}' went unanswered.",
+                "The exchange has {} in doubt. No check sent to queue '{check_queue}' was answered.",
                 messages(in_doubt)
             ),
-            remedy: "Make sure that this queue exists and has its consumer. Then resolve each message with \
-                 `warren transactions check`, `commit` or `rollback`."
+            remedy: "Make sure that the check queue exists and has a consumer. Then resolve each message \
+                     with `warren transactions check`, `commit` or `rollback`."
                 .to_owned(),
             command: AdvisedCommand::ListInDoubt { vhost: &entry.vhost, exchange }.line(),
             since_ms: None,
@@ -114,10 +116,14 @@ fn sequence_gap(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
     let entry = &surveyed.entry;
     let missing = Some(surveyed.features()?.producers.as_ref()?.missing).filter(|count| *count > 0)?;
     report.add(FindingKind::SequenceGap, queue(entry), "", || Advice {
-        summary: "Messages of a producer have not arrived.".to_owned(),
-        evidence: format!("Missing: {}, although later ones have arrived.", count(missing, "sequence number")),
-        remedy: "Let the producer publish the missing numbers, which the command lists. If they are lost, forget the \
-                 producer with `warren producers --forget -- QUEUE PRODUCER`."
+        summary: "Some messages from a producer have not arrived.".to_owned(),
+        evidence: format!(
+            "The queue is missing {}, although later numbers have arrived.",
+            count(missing, "sequence number")
+        ),
+        remedy: "The command lists the missing numbers. Have the producer republish those messages. If \
+                 they are lost, clear the producer's state with \
+                 `warren producers --forget -- QUEUE PRODUCER`."
             .to_owned(),
         command: AdvisedCommand::ListProducers { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
@@ -129,15 +135,14 @@ fn stalled_group(surveyed: &SurveyedQueue, report: &mut Report) -> Option<()> {
     let (entry, groups) =
         (&surveyed.entry, surveyed.features()?.groups.as_ref().filter(|groups| groups.stalled)?);
     report.add(FindingKind::StalledGroup, queue(entry), "", || Advice {
-        summary: "Blocked message groups keep all other groups waiting.".to_owned(),
+        summary: "Blocked message groups are holding up all other groups.".to_owned(),
         evidence: format!(
-            "The queue has set aside {}, which is its limit. Group '{}' has the most.",
+            "The queue has parked {}, which is its limit. Group '{}' has the most.",
             messages(groups.parked),
             groups.stalled_by.as_deref().unwrap_or_default()
         ),
-        remedy:
-            "Restart the consumer that holds this group, or move the messages of the group to another queue."
-                .to_owned(),
+        remedy: "Restart the consumer that holds this group, or move the group's messages to another queue."
+            .to_owned(),
         command: AdvisedCommand::Why { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
     });
@@ -159,14 +164,17 @@ fn stream_overrun(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
     report.add(FindingKind::StreamOverrun, queue(entry), "", || Advice {
         summary: format!("The stream is about to delete messages that {name} has not read."),
         evidence: format!(
-            "It is {} and {} behind, which is {used} % of what the stream keeps.",
+            "The consumer lags by {} ({}), which is {used} % of the stream's retention.",
             messages(reader.lag),
             duration(reader.lag_ms)
         ),
-        remedy: "Start this consumer or make it faster, or raise max-age and max-length-bytes with a policy. Delete a \
-                 stored offset that is no longer used."
+        remedy: "Start this consumer or make it faster, or raise max-age and max-length-bytes with a \
+                 policy. If the consumer is no longer used, delete its stored offset."
             .to_owned(),
-        command: reader.name.as_ref().and_then(|_| AdvisedCommand::ListOffsets { vhost: &entry.vhost, stream: &entry.name }.line()),
+        command: reader
+            .name
+            .as_ref()
+            .and_then(|_| AdvisedCommand::ListOffsets { vhost: &entry.vhost, stream: &entry.name }.line()),
         since_ms: None,
     });
     Some(())

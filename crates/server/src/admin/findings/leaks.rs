@@ -86,23 +86,23 @@ pub(super) fn examine(hoards: &Hoards, report: &mut Report) {
             LeakedChannels => (
                 "opens channels and does not close them",
                 "unused channel",
-                "Reuse one channel for each thread, or close each one after its use.",
+                "Reuse one channel per thread, or close each channel after use.",
             ),
             _ if !grows => continue,
             LeakedConnections => (
                 "opens connections and does not close them",
                 "unused connection",
-                "Reuse one connection, or close each one after its use.",
+                "Reuse one connection, or close each connection after use.",
             ),
             LeakedQueues => (
                 "declares exclusive queues and does not delete them",
                 "unused queue",
-                "Use one queue for all replies, or delete each one after its use.",
+                "Use one queue for all replies, or delete each queue after use.",
             ),
             _ => (
                 "publishes in a transaction and does not commit it",
                 "uncommitted message",
-                "Commit the transaction. Its messages are lost if the channel closes before.",
+                "Commit the transaction. Its messages are lost if the channel closes first.",
             ),
         };
         let (needs_action, host) = (grows || hoard.count > POOLED_CHANNELS_MAX, &host.to_string());
@@ -111,7 +111,7 @@ pub(super) fn examine(hoards: &Hoards, report: &mut Report) {
             evidence: format!(
                 "It has {}{}.",
                 count(hoard.count, thing),
-                if grows { ", and their number grows" } else { "" }
+                if grows { ", and the number is growing" } else { "" }
             ),
             remedy: remedy.to_owned(),
             command: AdvisedCommand::ListConnections { host }.line(),

@@ -30,9 +30,12 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     alarms(own, report);
     if survey.rescued_files > 0 {
         report.add(FindingKind::DamagedStorage, node(&own.name), "rescued", || {
-            let evidence = "This node has saved its messages in the folder `rescued` of its data directory.".to_owned();
-            let remedy = "Follow \"Older copies of a disk\" in the guide to clusters: restore the files with `warren restore \
-                          --append`, and empty the folder. Do not use `continue-alone` on this node.";
+            let evidence = "This node has saved its copies of the messages in the folder `rescued` of its \
+                            data directory."
+                .to_owned();
+            let remedy = "Follow \"Older copies of a disk\" in the cluster guide: restore the files with \
+                          `warren restore --append`, and empty the folder. Do not use `continue-alone` on \
+                          this node.";
             let summary = "The other nodes have lost confirmed data, probably because a volume was reset.";
             advice(summary, evidence, remedy, AdvisedCommand::ClusterStatus)
         });
@@ -40,19 +43,20 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
     let damaged_places = own.storage.damaged_places.saturating_sub(survey.rescued_files);
     if damaged_places > 0 {
         report.add(FindingKind::DamagedStorage, node(&own.name), "", || {
-            let evidence = format!("The node knows of {}.", count(damaged_places, "damaged place"));
-            let remedy = "The log of the node names each place and its remedy. Check the disk. A replica is repaired \
-                          from the others; for other data, stop the node and run `warren check`.";
+            let evidence = format!("The node has detected damage in {}.", count(damaged_places, "place"));
+            let remedy = "Check the disk. The node's log names each damaged place and its remedy. \
+                          Replicated data is repaired from the other replicas. For unreplicated data, stop \
+                          the node and run `warren check`.";
             advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
         });
     }
     for stopped in &own.stopped {
         report.add(FindingKind::StoppedPart, node(&own.name), &stopped.part, || {
             let remedy =
-                "Its messages are kept. Read the log of the node, remove the cause, and restart the node.";
+                "Its messages are kept. Find the cause in the node's log, fix it, and restart the node.";
             advice(
                 &format!("The {} has stopped.", stopped.part),
-                format!("The reason: {}.", stopped.reason),
+                format!("Reason: {}.", stopped.reason),
                 remedy,
                 AdvisedCommand::Status,
             )
@@ -79,8 +83,11 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         let is_unserved = cluster.nodes.iter().all(|it| it.is_draining || !it.is_up);
         for drained in cluster.nodes.iter().filter(|it| it.is_draining && it.is_up) {
             report.add_or_note(is_unserved, FindingKind::DrainedNode, node(&drained.name), "", || {
-                let evidence =
-                    if is_unserved { "No other node accepts them." } else { "Other nodes accept them." };
+                let evidence = if is_unserved {
+                    "No other node accepts clients either."
+                } else {
+                    "Other nodes still accept clients."
+                };
                 let remedy = "After the maintenance, run `warren cluster drain --end` for this node.";
                 advice(
                     "The node is drained, and accepts no clients.",
@@ -95,13 +102,19 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         // Without a node to blame, the finding belongs to the same one in the lists of all nodes.
         if let Some(first) = cluster.nodes.first().filter(|_| troubled == 0 && !cluster.is_complete()) {
             report.add(FindingKind::MissingReplicas, node(&first.name), "", || {
-                let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64;
+                let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count();
                 let evidence = format!(
-                    "All nodes answer, but some groups have too few replicas, or too many in one zone. Without a leader: {}.",
-                    count(leaderless, "group")
+                    "All nodes respond, but some Raft groups have too few replicas, or too many in one \
+                     zone. Groups without a leader: {leaderless}."
                 );
-                let remedy = "Wait while replicas are being moved. If nothing changes, add a node.";
-                advice("Queues have fewer replicas than they should.", evidence, remedy, AdvisedCommand::ClusterStatus)
+                let remedy =
+                    "Wait for the cluster to finish moving replicas. If nothing changes, add a node.";
+                advice(
+                    "Queues have fewer replicas than they should.",
+                    evidence,
+                    remedy,
+                    AdvisedCommand::ClusterStatus,
+                )
             });
         }
     }
@@ -112,12 +125,14 @@ fn second_cluster(cluster: &ClusterStatus, report: &mut Report) {
         let Some(peer) = &member.foreign_peer else { continue };
         report.add(FindingKind::SecondCluster, node(&member.name), "", || {
             let evidence = format!(
-                "{} and {peer} are configured as peers, but belong to different clusters. Their clients see different queues.",
+                "Nodes '{}' and '{peer}' are configured as peers, but belong to different clusters. Their \
+                 clients see different queues.",
                 member.name
             );
-            let remedy = "Choose the cluster to keep. Move the messages out of the other cluster, then start its nodes with \
-                          empty data directories. If two clusters are intended, correct cluster.seeds and give each its own secret.";
-            advice("There are two clusters.", evidence, remedy, AdvisedCommand::ClusterStatus)
+            let remedy = "Choose the cluster to keep. Move the messages out of the other cluster, then \
+                          start its nodes with empty data directories. If two clusters are intended, \
+                          correct cluster.seeds and give each cluster its own secret.";
+            advice("The nodes form two separate clusters.", evidence, remedy, AdvisedCommand::ClusterStatus)
         });
     }
 }
@@ -131,7 +146,7 @@ fn alarms(own: &NodeStats, report: &mut Report) {
     };
     if resources.memory_alarm {
         let evidence = format!(
-            "The node uses {} of {}.",
+            "The node uses {} of memory, and its limit is {}.",
             bytes(resources.memory_bytes),
             bytes(resources.memory_limit_bytes)
         );
@@ -146,13 +161,13 @@ fn alarms(own: &NodeStats, report: &mut Report) {
         let (free, limit) = (bytes(resources.disk_free_bytes), bytes(resources.disk_free_limit_bytes));
         add(
             "disk",
-            format!("{free} are free, and the limit is {limit}."),
-            "Free disk space, or consume messages.",
+            format!("Free disk space is {free}, and the required minimum is {limit}."),
+            "Free up disk space, or consume messages.",
             AdvisedCommand::ListQueuesByBytes,
         );
     }
     if resources.majority_alarm {
-        let evidence = "The node does not reach a majority of the replicas of some queues.".to_owned();
+        let evidence = "The node cannot reach a majority of the replicas of some queues.".to_owned();
         add(
             "majority",
             evidence,
@@ -172,37 +187,42 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
                 topology.named_queues().filter(|queue| queue.home == Home::Node(member.node)).count();
             let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64;
             let effect = match leaderless {
-                0 => format!("Its replica is missing in {}.", count(replicas.count() as u64, "group")),
+                0 => format!("Its replicas are offline in {}.", count(replicas.count() as u64, "group")),
                 groups => format!(
-                    "Without a leader, so that their replicated queues are unavailable: {}.",
+                    "There is no leader in {}, whose replicated queues are unavailable.",
                     count(groups, "group")
                 ),
             };
-            let evidence = format!(
-                "{effect} Unavailable, because only this node has them: {}.",
-                count(own_queues as u64, "queue")
-            );
+            let evidence = match own_queues {
+                0 => effect,
+                _ => format!(
+                    "{effect} Queues that are unavailable because only this node has them: {own_queues}."
+                ),
+            };
             let has_majority = 2 * cluster.nodes.iter().filter(|it| it.is_up).count() > cluster.nodes.len();
             // `forget` needs a majority of the nodes, and of each group.
             let remedy = if has_majority && leaderless == 0 {
-                "Start the node, or repair the network. If it is lost for good, use `warren cluster forget`."
+                "Start the node, or repair the network. If the node is permanently lost, use \
+                 `warren cluster forget`."
             } else {
-                "Start the missing nodes, or repair the network. Only if their disks are lost for good, use \
-                 `warren cluster continue-alone` on the node with the latest data; that can lose confirmed messages."
+                "Start the missing nodes, or repair the network. Only if their disks are permanently lost, \
+                 use `warren cluster continue-alone` on the node with the latest data. That command can \
+                 lose confirmed messages."
             };
-            advice("The node does not answer.", evidence, remedy, AdvisedCommand::ClusterStatus)
+            advice("The node does not respond.", evidence, remedy, AdvisedCommand::ClusterStatus)
         });
     } else if member.has_slow_disk || !behind.is_empty() {
         report.add(FindingKind::SlowReplica, node(&member.name), "", || {
             let evidence = format!(
-                "It is behind in {}, by {}. Its disk needs {} for a write.",
+                "The node lags in {}, by a total of {}. A write to its disk takes {}.",
                 count(behind.len() as u64, "group"),
                 bytes(behind.iter().map(|replica| replica.lag_bytes).sum()),
                 duration(member.disk_delay_ms)
             );
-            let remedy = "Check its disk and its network. Stop no other node until it has caught up.";
+            let remedy =
+                "Check the node's disk and network. Do not stop another node until this one has caught up.";
             advice(
-                "The replicas on this node do not keep up.",
+                "The replicas on this node are not keeping up.",
                 evidence,
                 remedy,
                 AdvisedCommand::ClusterStatus,

@@ -134,16 +134,20 @@ struct SleepingDevices {
 impl SleepingDevices {
     fn advice(&self, survey: &Survey) -> Advice {
         Advice {
-            summary: "Messages wait for MQTT devices that are not connected.".to_owned(),
+            summary: "Messages are waiting for MQTT devices that are not connected.".to_owned(),
             evidence: format!(
-                "Waiting{}: {} in {}.{}",
-                if survey.cluster.is_some() { " in the queues that one of the nodes leads" } else { "" },
+                "Disconnected devices{} have {} waiting in {}.{}",
+                if survey.cluster.is_some() { " (counted on one node only)" } else { "" },
                 messages(self.waiting),
                 count(self.count, "session"),
-                if self.fill_disk { " One session grows so fast that it will fill the disk within an hour." } else { "" }
+                if self.fill_disk {
+                    " One session is growing so fast that it will fill the disk within an hour."
+                } else {
+                    ""
+                }
             ),
-            remedy: "This is normal for devices that sleep. To limit what waits for them, set a policy with max-length-bytes \
-                     for the queues of their sessions."
+            remedy: "This is normal for devices that sleep. To limit their backlog, set a policy with \
+                     max-length-bytes on their session queues."
                 .to_owned(),
             command: AdvisedCommand::ListQueuesByBytes.line(),
             since_ms: None,
@@ -190,19 +194,19 @@ fn rejected_messages(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Rep
     report.add_or_note(needs_action, FindingKind::RejectedMessages, queue(entry), "", || Advice {
         summary: format!("Consumers reject {percent} % of the messages."),
         evidence: format!(
-            "In the last {}, they have rejected {rejected} of {}. {}",
+            "In the last {}, consumers rejected {rejected} of {}. {}",
             duration(growth.ms()),
             messages(settled),
             match &entry.settings.dead_letter_exchange {
-                Some(exchange) => format!("These go to the dead-letter exchange '{exchange}'."),
-                None => "The queue has no dead-letter exchange, so those that are not requeued are lost."
+                Some(exchange) => format!("Rejected messages go to the dead-letter exchange '{exchange}'."),
+                None => "The queue has no dead-letter exchange, so messages that are rejected without \
+                         requeueing are lost."
                     .to_owned(),
             }
         ),
-        remedy:
-            "Read the log of the consumers. The command pauses the queue, which keeps its messages until you \
-                 run `warren resume`."
-                .to_owned(),
+        remedy: "Check the consumers' logs for the cause. The command pauses the queue, which keeps its \
+                 messages until you run `warren resume`."
+            .to_owned(),
         command: AdvisedCommand::Pause { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: None,
     });
@@ -228,16 +232,18 @@ fn growing_unacked(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
     // A consumer that has room in its prefetch window may collect a batch. If it fills that window, it is stuck.
     let may_be_batch = consumed == 0 && holder.is_some_and(|it| it.prefetch > 0);
     report.add_or_note(!may_be_batch, FindingKind::GrowingUnacked, queue(entry), "", || Advice {
-        summary: "Clients take more messages than they acknowledge.".to_owned(),
+        summary: "Clients receive more messages than they acknowledge.".to_owned(),
         evidence: format!(
-            "In the last {}, they have acknowledged {}, and the unacknowledged ones have grown from {} to {}.{}",
+            "In the last {}, clients acknowledged {}, and the number of unacknowledged messages grew from \
+             {} to {}.{}",
             duration(growth.ms()),
             messages(consumed),
             growth.first.unacked,
-growth.now.unacked, holder.map(|it| format!(" The slowest is {}.", consumer_name(it))).unwrap_or_default()
+            growth.now.unacked,
+            holder.map(|it| format!(" The slowest is {}.", consumer_name(it))).unwrap_or_default()
         ),
-        remedy: "Acknowledge or reject each message, also after an error. If the consumers are just too slow, add some, and \
-                 limit their prefetch count."
+        remedy: "Acknowledge or reject each message, even after an error. If the consumers are simply too \
+                 slow, add more consumers and limit their prefetch count."
             .to_owned(),
         command: AdvisedCommand::Why { vhost: &entry.vhost, queue: &entry.name }.line(),
         since_ms: Some(growth.first.at_ms),
@@ -261,14 +267,14 @@ fn unconsumed(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report) ->
     let (fate, setting) = match 2 * since(|it| it.dropped) > lost {
         true => ("are dropped by the length limit", "raise max-length, or set overflow to reject-publish"),
         false if has_target => {
-            ("are dead-lettered by their time to live or the length limit", "raise that limit")
+            ("are dead-lettered by their TTL or the length limit", "raise the TTL or the length limit")
         }
-        false => ("expire", "raise message-ttl or the publisher's expiration, which are in milliseconds"),
+        false => ("expire", "raise message-ttl or the publisher's expiration (both are in milliseconds)"),
     };
     report.add_or_note(needs_action, FindingKind::UnconsumedMessages, queue(entry), "", || Advice {
         summary: format!("Messages {fate} before a consumer gets them."),
         evidence: format!(
-            "In the last {}, this has happened to {lost} of {}.",
+            "In the last {}, this happened to {lost} of {}.",
             duration(growth.ms()),
             messages(lost + consumed)
         ),
@@ -294,12 +300,14 @@ fn idle_consumers(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
     report.add(FindingKind::IdleConsumers, queue(entry), "", || Advice {
         summary: format!("The client {} has taken nearly all messages.", consumer_name(holder)),
         evidence: format!(
-            "It has {}, the oldest for {}. Without work: {}.",
+            "It holds {}, the oldest for {}, which leaves {} idle.",
             messages(holder.unacked),
             duration(held_ms),
             count(others, "other consumer")
         ),
-        remedy: "Give it a low prefetch count. Close its connection to share these messages.".to_owned(),
+        remedy: "Give this consumer a low prefetch count. Close its connection to redistribute the \
+                 messages that it holds."
+            .to_owned(),
         command: AdvisedCommand::CloseConnection { name: &holder.connection_name }.line(),
         since_ms: None,
     });
@@ -345,31 +353,34 @@ fn stuck_consumer(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Report
         || held_ms >= LONG_JOB_MS_MAX;
     report.add_or_note(needs_action, FindingKind::StuckConsumer, queue(entry), "", || {
         let comparison = match (slowest.usual_pause_ms, slowest.overtaken_by) {
-            (None, _) => "It has not settled any message yet.".to_owned(),
-            (Some(usual_ms), 0) => format!("So far, consumers have needed at most {}.", duration(usual_ms)),
+            (None, _) => "It has not acknowledged or rejected any message yet.".to_owned(),
+            (Some(usual_ms), 0) => {
+                format!("Consumers of this queue usually take at most {}.", duration(usual_ms))
+            }
             (Some(usual_ms), others) => format!(
-                "It has settled none for {}, in which the others have settled {}; they need at most {}.",
+                "It has acknowledged nothing for {}, while other consumers have processed {}. They usually \
+                 take at most {}.",
                 duration(slowest.pause_ms),
                 messages(others),
                 duration(usual_ms)
             ),
         };
         let (habit, first_step) = if slowest.has_settled {
-            ("holds messages unusually long", "")
+            ("holds messages for an unusually long time", "")
         } else {
             ("does not acknowledge its messages", "Check that the client acknowledges each message. ")
         };
         Advice {
             summary: format!("The client {} {habit}.", consumer_name(consumer)),
             evidence: format!(
-                "It has {}, the oldest for {}. {comparison} Ready in the queue: {}.",
+                "It holds {}, the oldest for {}. {comparison} The queue has {} ready.",
                 count(consumer.unacked, "unacknowledged message"),
                 duration(held_ms),
                 messages(stats.ready)
             ),
             remedy: format!(
-                "{first_step}Unless this is a long job, restart the client or close its connection. Its messages are then \
-                 delivered again. For long jobs, use a prefetch count of 1."
+                "{first_step}Unless the client is working on a long job, restart it or close its \
+                 connection. Its messages are then redelivered. For long jobs, use a prefetch count of 1."
             ),
             command: AdvisedCommand::CloseConnection { name: &consumer.connection_name }.line(),
             since_ms: None,
@@ -392,14 +403,14 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
         let declare = AdvisedCommand::DeclareQueueOfType { vhost, kind, queue: &parked }.line();
         let park = AdvisedCommand::Move { vhost, id, queue: &entry.name, destination: &parked }.line();
         Advice {
-            summary: "Consumers return the same message again and again.".to_owned(),
+            summary: "Consumers keep requeueing the same message.".to_owned(),
             evidence: format!(
-                "The message with the ID {seq} was returned {}, last {} ago.",
+                "The message with the ID {seq} was requeued {}, most recently {} ago.",
                 count(requeues.into(), "time"),
                 duration(survey.now_ms.saturating_sub(at_ms))
             ),
-            remedy: "Move the message aside. To end such loops by themselves, give the queue a delivery limit and a \
-                     dead-letter exchange."
+            remedy: "Move the message to another queue. To end such loops automatically, give the queue a \
+                     delivery limit and a dead-letter exchange."
                 .to_owned(),
             command: declare.zip(park).map(|(declare, park)| declare.then(&park)),
             since_ms: None,
@@ -410,10 +421,12 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
 
 fn slow_migration(entry: &QueueEntry) -> Advice {
     Advice {
-        summary: "A policy has made the queue replicated, but not all its older messages have moved yet."
+        summary: "A policy has made the queue replicated, but some of its older messages have not been \
+                  migrated yet."
             .to_owned(),
         evidence:
-            "Until they have, the queue does not count them and delivers no newer ones, and backups wait."
+            "Until the migration is complete, the queue does not count those messages or deliver newer \
+             ones, and backups have to wait."
                 .to_owned(),
         remedy: MIGRATION_REMEDY.to_owned(),
         command: AdvisedCommand::ListChannelsByUnacked { vhost: &entry.vhost }.line(),
@@ -437,9 +450,9 @@ fn no_consumers(
         surveyed.map_or(Some(Growth { first: quiet, now: quiet }), |surveyed| Growth::of(survey, surveyed));
     let forecast = growth.map(|growth| growth.forecast(entry, &survey.node.resources));
     Advice {
-        summary: "Messages wait, and the queue has no consumer.".to_owned(),
+        summary: "Messages are waiting, but the queue has no consumer.".to_owned(),
         evidence: format!(
-            "Waiting: {}{}.{}",
+            "The queue has {} waiting{}.{}",
             messages(backlog.waiting),
             age.unwrap_or_default(),
             forecast.unwrap_or_default()
@@ -498,28 +511,29 @@ fn growing_backlog(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
             }
             Some(WaitReason::Prefetch { .. }) | None if left > 0 && !is_overrun => {
                 format!(
-                    "At their present speed, {} would stop the growth.",
+                    "At the current rate per consumer, {} would stop the growth.",
                     count(needed.max(1), "more consumer")
                 )
             }
             Some(WaitReason::Prefetch { .. }) | None => "Add consumers, or make them faster.".to_owned(),
             Some(_) => {
-                "More consumers would not help. The command says what the queue is waiting for.".to_owned()
+                "More consumers would not help. The command shows what the queue is waiting for.".to_owned()
             }
         };
         Advice {
             summary: "Messages arrive faster than they are consumed.".to_owned(),
             evidence: format!(
-                "In the last {}, {} arrived and {} left. Ready: {}, the oldest for {}.{}",
+                "In the last {}, {} arrived and {} left the queue. It has {} ready, and the oldest has \
+                 waited for {}.{}",
                 duration(growth.ms()),
                 messages(entered),
                 messages(left),
                 messages(stats.ready),
                 duration(waited_ms),
                 if expired > 0 && entry.settings.dead_letter_exchange.is_some() {
-                    format!(" Dead-lettered before their delivery: {}.", messages(expired))
+                    format!(" The queue dead-lettered {} before delivery.", messages(expired))
                 } else if expired > 0 {
-                    format!(" Expired and lost: {}.", messages(expired))
+                    format!(" The queue discarded {} on expiry.", messages(expired))
                 } else {
                     growth.forecast(entry, &survey.node.resources)
                 }
@@ -581,9 +595,12 @@ impl Growth {
         match (length_ms.filter(|ms| disk_ms.is_none_or(|disk_ms| *ms <= disk_ms)), disk_ms) {
             (Some(0), _) => format!(" The queue is at its length limit, and {effect}."),
             (Some(ms), _) => {
-                format!(" In about {} the queue reaches its length limit, and {effect}.", duration(ms))
+                format!(
+                    " In about {} the queue will reach its length limit, after which it {effect}.",
+                    duration(ms)
+                )
             }
-            (None, Some(ms)) => format!(" At this rate the disk is full in about {}.", duration(ms)),
+            (None, Some(ms)) => format!(" At this rate the disk will be full in about {}.", duration(ms)),
             (None, None) => String::new(),
         }
     }

@@ -126,8 +126,8 @@ impl Report {
 }
 
 fn parse_ignored(json: &str) -> Result<BTreeMap<FindingKind, Pattern>, String> {
-    let patterns: BTreeMap<String, String> =
-        serde_json::from_str(json).map_err(|_| "It is not an object with strings.".to_owned())?;
+    let patterns: BTreeMap<String, String> = serde_json::from_str(json)
+        .map_err(|_| "The value must be a JSON object whose values are strings.".to_owned())?;
     let parse = |(name, pattern): (String, String)| {
         let Some(kind) = FindingKind::ALL.iter().find(|kind| kind.name() == name) else {
             let nearest = nearest_setting(&name, FindingKind::ALL.iter().map(|kind| kind.name()));

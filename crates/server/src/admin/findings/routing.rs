@@ -102,17 +102,18 @@ impl<'a> Unroutable<'a> {
     fn advice(self, episode: &Episode, now_ms: u64) -> Advice {
         let Self { vhost, exchange, key, .. } = self;
         let mut evidence = format!(
-            "No queue was found for {}, last {} ago.",
+            "No queue was found for {}, most recently {} ago.",
             messages(episode.count),
             duration(now_ms.saturating_sub(episode.last_ms))
         );
         let mut command = AdvisedCommand::Route { vhost, exchange, key };
         let remedy = match &self.nearest {
             _ if self.is_reply() => {
-                "The callers give up or disconnect first. Make the workers faster, or let the callers wait longer."
+                "The callers time out or disconnect before the reply arrives. Make the workers faster, or \
+                 let the callers wait longer."
             }
             Some(near) if exchange.is_empty() => {
-                evidence = format!("{evidence} There is a queue '{}'.", near.routing_key);
+                evidence = format!("{evidence} A queue with a similar name exists: '{}'.", near.routing_key);
                 "Correct the routing key of the publisher, or declare the queue."
             }
             Some(near) => {
@@ -128,7 +129,8 @@ impl<'a> Unroutable<'a> {
                         AdvisedCommand::BindExchange { vhost, key, source, destination }
                     }
                 };
-                "Correct the binding, or the routing key of the publisher. The command binds this key as well."
+                "Correct the binding, or the routing key of the publisher. The command adds a binding for \
+                 this key."
             }
             None if exchange.is_empty() => "Declare the queue, or correct the routing key of the publisher.",
             None if self.needs_headers => {
@@ -179,12 +181,13 @@ fn undeliverable(survey: &Survey, topology: &Topology, report: &mut Report) {
                 None if group.source_kind == SourceKind::ExclusiveQueue => {
                     format!("exchange '{}'", group.exchange)
                 }
-                None => format!("exchange '{}' with the key '{}'", group.exchange, group.routing_key),
+                None => format!("exchange '{}' with the routing key '{}'", group.exchange, group.routing_key),
             };
             Advice {
-                summary: "Messages that left here could not be placed, and are kept aside.".to_owned(),
+                summary: "Messages from here could not be delivered, and are kept as undeliverable."
+                    .to_owned(),
                 evidence: format!(
-                    "Kept: {}, because {cause}. The last one was meant for {way}.",
+                    "The broker is holding {}, because {cause}. The last one was meant for {way}.",
                     size_of_group(group)
                 ),
                 remedy: format!("First {repair}. Then retry the messages, or move or delete them."),
@@ -221,20 +224,22 @@ fn unavailable_targets(
         let queue = sum.queue.as_ref().map(|_| topology.queue(vhost.unwrap_or_default(), name));
         let (state, remedy) = match queue {
             Some(None) => (
-                "was deleted meanwhile",
+                "has been deleted",
                 "Declare the queue again, or move or delete the messages with `warren undeliverable`.",
             ),
             Some(Some(queue)) if survey.cluster.as_ref().is_none_or(|it| is_available(it, queue.home)) => (
                 "is available again, but has not accepted them yet",
-                "If this lasts, the queue is full: consume from it, or raise its limit.",
+                "If this persists, the queue is full: consume from it, or raise its limit.",
             ),
-            _ => ("is unavailable", "Start the missing nodes. The messages then arrive by themselves."),
+            _ => {
+                ("is unavailable", "Start the missing nodes. The messages are then delivered automatically.")
+            }
         };
         let target = format!("{} '{name}'", if queue.is_some() { "queue" } else { "exchange" });
         report.add(FindingKind::Undeliverable, object, sum.reason.name(), || Advice {
-            summary: format!("Dead letters or delayed messages wait for {target}, which {state}."),
+            summary: format!("Dead letters or delayed messages are waiting for {target}, which {state}."),
             evidence: format!(
-                "Waiting for {target}: {}. Those for other queues are not held up.",
+                "The broker is holding {} for {target}. Messages for other queues are not affected.",
                 size_of_group(&sum)
             ),
             remedy: remedy.to_owned(),
@@ -269,7 +274,7 @@ pub(super) fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Rep
         let key = source.settings.dead_letter_routing_key.as_deref();
         if is_dead_end(&*source.vhost, exchange, key) {
             report.add(FindingKind::DeadEnd, queue(source), "", || Advice {
-                summary: format!("The dead-letter exchange '{exchange}' leads nowhere."),
+                summary: format!("The dead-letter exchange '{exchange}' routes to no queue."),
                 ..dead_end(topology, budgets, &source.vhost, exchange, key)
             });
         }
@@ -284,7 +289,7 @@ pub(super) fn dead_ends(topology: &Topology, budgets: &Budgets, report: &mut Rep
                     (ObjectType::Exchange, Some(vhost), &source.name),
                     "",
                     || Advice {
-                        summary: format!("The alternate exchange '{alternate}' leads nowhere."),
+                        summary: format!("The alternate exchange '{alternate}' routes to no queue."),
                         ..dead_end(topology, budgets, vhost, alternate, None)
                     },
                 );
@@ -318,8 +323,8 @@ fn misrouted_delays(survey: &Survey, topology: &Topology, budgets: &Budgets, rep
             evidence: match set_key {
                 Some(key) => format!("The exchange '{exchange}' routes the key '{key}' to no other queue."),
                 None => format!(
-                    "Without x-dead-letter-routing-key they keep the key of their publisher, which the exchange \
-                     '{exchange}' routes to no other queue."
+                    "Without x-dead-letter-routing-key, the messages keep their original routing key, \
+                     which the exchange '{exchange}' routes to no other queue."
                 ),
             },
             remedy: missing_key_remedy(exchange),
@@ -332,7 +337,10 @@ fn misrouted_delays(survey: &Survey, topology: &Topology, budgets: &Budgets, rep
 fn missing_key_remedy(dead_letter_exchange: &str) -> String {
     let key = match dead_letter_exchange {
         "" => "the name of the target queue",
-        _ => "the key of the target queue's binding. Or bind the target queue with the present key",
+        _ => {
+            "the key of the target queue's binding. Alternatively, bind the target queue with the current \
+             routing key"
+        }
     };
     format!("Set x-dead-letter-routing-key, or dead-letter-routing-key in a policy, to {key}.")
 }
@@ -362,7 +370,7 @@ fn dropped_dead_letters(survey: &Survey, topology: &Topology, budgets: &Budgets,
             report.add(FindingKind::DeadEnd, queue(entry), "", || Advice {
                 summary: format!("Dead letters reach no other queue through the exchange '{exchange}'."),
                 evidence: format!(
-                    "Dropped lately: {}. They keep the routing keys of their publishers.",
+                    "The queue recently dropped {}. Dead letters keep their original routing keys.",
                     messages(dropped)
                 ),
                 remedy: missing_key_remedy(exchange),

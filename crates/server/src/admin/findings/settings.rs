@@ -24,8 +24,8 @@ const HABIT_INTERVAL_MS_MAX: u64 = 2000;
 const NAMED_CLIENTS_MAX: usize = 20;
 
 const ALTER: &str = "Correct the application or the policy. `warren alter queue` changes most arguments of an existing queue.";
-const REDECLARE: &str = "Correct the application or the policy. The arguments of an exchange change only if it is deleted \
-                         and declared again.";
+const REDECLARE: &str = "Correct the application or the policy. To change the arguments of an exchange, \
+                         delete the exchange and declare it again.";
 
 /// Takes the steps to examine these arguments from the budget of a vhost. Returns false if it has too few.
 fn take_steps(budgets: &Budgets, vhost: &str, arguments: &FieldTable) -> bool {
@@ -162,7 +162,8 @@ fn habits(survey: &Survey, report: &mut Report) {
                 FindingKind::ConnectionPerMessage,
                 "opens a connection",
                 "connection",
-                "Keep one connection open and publish on it. Opening one takes several round trips and a login.",
+                "Keep one connection open and publish on it. Opening a connection takes several round \
+                 trips and a login.",
             ),
             Habit::Declaring => (
                 FindingKind::DeclarationPerMessage,
@@ -177,7 +178,7 @@ fn habits(survey: &Survey, report: &mut Report) {
         report.add(kind, object, &host, || Advice {
             summary: format!("{name} at {host} {action} for each message."),
             evidence: format!(
-                "{} in {} served at most two messages each.",
+                "{} in {} handled at most two messages each.",
                 count(episode.count, noun),
                 duration(lasted_ms)
             ),

@@ -173,6 +173,10 @@ fn sleeping_devices_are_one_note() {
     let found = findings.iter().map(|it| (it.kind, it.severity, &*it.evidence));
     assert_eq!(
         Vec::from_iter(found),
-        [(FindingKind::SleepingDevices, Severity::Note, "Waiting: 600 messages in 300 sessions.")]
+        [(
+            FindingKind::SleepingDevices,
+            Severity::Note,
+            "Disconnected devices have 600 messages waiting in 300 sessions."
+        )]
     );
 }

@@ -67,11 +67,12 @@ impl Waiting {
     }
 }
 
-pub(super) const MIGRATION_REMEDY: &str = "Wait. If nothing moves, a client has not settled its messages of this queue, or \
-    the node that had the queue is down. Close the connection of that client, or start that node.";
+pub(super) const MIGRATION_REMEDY: &str = "Wait for the migration. If it makes no progress, a client holds \
+     unacknowledged messages from this queue, or the queue's previous node is down. Close that client's \
+     connection, or start that node.";
 
-pub(super) const NO_CONSUMERS_REMEDY: &str =
-    "Start or restart the application that consumes this queue. If there is none any more, delete the queue.";
+pub(super) const NO_CONSUMERS_REMEDY: &str = "Start or restart the application that consumes from this \
+     queue. If that application no longer exists, delete the queue.";
 
 fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
     let consumer = queue.awaited_consumer.as_deref();
@@ -79,39 +80,44 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
     match reason {
         WaitReason::Leader => (
             "The queue has no leader that can deliver.".to_owned(),
-            "An election takes seconds. If it lasts, start the nodes that `warren cluster status` shows as down.",
+            "A leader election takes a few seconds. If this persists, start the nodes that \
+             `warren cluster status` shows as down.",
         ),
         WaitReason::Node => (
-            format!("The queue is only on node {}, which does not answer.", queue.members.join(", ")),
+            format!("The queue exists only on node '{}', which does not respond.", queue.members.join(", ")),
             "Start this node.",
         ),
         WaitReason::Damaged => (
             "The queue has stopped, or its next messages cannot be read.".to_owned(),
-            "The log of its node names the cause and the remedy.",
+            "The log of the queue's node names the cause and the remedy.",
         ),
         WaitReason::DeadLetters { count: waiting } => (
             format!("The target queues have not stored {} yet.", count(*waiting, "dead letter")),
-            "If this lasts, start the node of the target queue, or give that queue room.",
+            "If this persists, start the target queue's node, or make room in the target queue.",
         ),
         WaitReason::Paused => ("The queue is paused.".to_owned(), "Resume it with `warren resume`."),
         WaitReason::NoConsumers => ("The queue has no consumer.".to_owned(), NO_CONSUMERS_REMEDY),
         WaitReason::Delay { next_in_ms } => (
             format!("This is a delay queue. Its next message is due in {}.", duration(*next_in_ms)),
-            "It needs no consumer.",
+            "No action is needed: a delay queue needs no consumer.",
         ),
         WaitReason::RetryDelay { count, next_in_ms } => (
-            format!("In a retry delay: {}. The next is due in {}.", messages(*count), duration(*next_in_ms)),
+            format!(
+                "The queue has {} waiting for a retry. The next retry is due in {}.",
+                messages(*count),
+                duration(*next_in_ms)
+            ),
             "Wait, or end the delays in the message browser of the web UI.",
         ),
         WaitReason::Migration => (
-            "Older messages are still moving into this queue, because a policy has made it replicated."
+            "Older messages are still being migrated to this queue, because a policy has made it replicated."
                 .to_owned(),
             MIGRATION_REMEDY,
         ),
         WaitReason::Handover => (
-            "The partition has a new worker, but the previous one has not settled its messages yet."
+            "The partition has a new consumer, but the previous consumer still holds unacknowledged messages."
                 .to_owned(),
-            "Wait, or close the channel of the previous worker.",
+            "Wait, or close the channel of the previous consumer.",
         ),
         WaitReason::Rate { limit, period_ms, drained_in_ms } => (
             format!("The queue delivers at most {}", rate(*limit, *period_ms, *drained_in_ms)),
@@ -123,21 +129,21 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
         ),
         WaitReason::MaxUnacked { limit } => (
             format!(
-                "The consumers have {}, the limit of the queue.",
+                "The consumers hold {}, which is the queue's limit.",
                 count(*limit, "unacknowledged message")
             ),
             "Raise max-unacked, or make the consumers faster.",
         ),
         WaitReason::TenantMaxUnacked { limit } => (
             format!(
-                "Each tenant with ready messages has {}, its limit.",
+                "Each tenant with ready messages has {}, which is the limit per tenant.",
                 count((*limit).into(), "unacknowledged message")
             ),
             "Raise tenant-max-unacked, or make the consumers faster.",
         ),
         WaitReason::MessageGroups { group, parked } => (
             format!(
-                "All ready messages wait for earlier ones of their groups. {} has {}.",
+                "All ready messages are waiting for earlier messages of their groups. {} has {}.",
                 group
                     .as_ref()
                     .map_or_else(|| "The largest group".to_owned(), |name| format!("Group '{name}'")),
@@ -152,25 +158,27 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
                 "All consumers have"
             };
             let age = consumer.and_then(|consumer| consumer.oldest_unacked_age_ms);
-            let age =
-                age.map(|ms| format!(" The slowest is {}, with a message for {}.", client(), duration(ms)));
+            let age = age.map(|ms| {
+                format!(" The slowest is {}, which has held a message for {}.", client(), duration(ms))
+            });
             (
-                format!("{subject} as many messages as prefetch allows.{}", age.unwrap_or_default()),
-                "Add consumers or raise their prefetch count, and check that they acknowledge.",
+                format!("{subject} reached the prefetch limit.{}", age.unwrap_or_default()),
+                "Add consumers or raise their prefetch count, and check that they acknowledge messages.",
             )
         }
         WaitReason::Credit { .. } => (
-            format!("No consumer asks for messages: {} has given no link credit.", client()),
+            format!("No consumer is requesting messages: {} has granted no link credit.", client()),
             "Check whether this client is paused, or grants credit only once.",
         ),
         WaitReason::SlowClient { .. } => (
-            format!("The queue waits until {} has read its socket.", client()),
-            "Check this client and its network. With a prefetch count, other consumers get its share.",
+            format!("The queue is waiting for {} to read from its socket.", client()),
+            "Check this client and its network. Set a prefetch count, so that other consumers receive the \
+             messages instead.",
         ),
     }
 }
 
 fn rate(limit: u64, period_ms: u64, drained_in_ms: u64) -> String {
     let (limit, period, drained_in) = (messages(limit), duration(period_ms), duration(drained_in_ms));
-    format!("{limit} in {period}. At this rate the backlog is gone in {drained_in}.")
+    format!("{limit} in {period}. At this rate the backlog will be cleared in {drained_in}.")
 }

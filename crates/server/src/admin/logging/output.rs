@@ -89,13 +89,16 @@ impl OutputQueue {
             drop(state);
             self.changed.notify_all();
             if dropped_lines > 0 {
-                tracing::warn!(dropped_lines, "log lines were dropped, because the log was not read");
+                tracing::warn!(
+                    dropped_lines,
+                    "log lines were dropped, because the log output was not read fast enough"
+                );
             }
             for module in skipped_modules {
                 tracing::warn!(
                     module,
-                    "too many log lines about clients: more of the same kind are skipped for up to a minute \
-                     (logging.client_lines_per_minute)"
+                    "too many log lines about clients: further lines of the same kind are suppressed for \
+                     up to a minute (logging.client_lines_per_minute)"
                 );
             }
         }

@@ -170,9 +170,9 @@ pub(super) fn no_job(id: &str) -> ControlError {
 /// Describes a failed request to `node` for an operator.
 pub(super) fn ask_failure(node: &str, error: AskError) -> ControlError {
     match error {
-        AskError::NoResponse(problem) => {
-            ControlError::Unavailable(format!("node '{node}' is responsible but does not respond: {problem}"))
-        }
+        AskError::NoResponse(problem) => ControlError::Unavailable(format!(
+            "node '{node}' must handle this request, but does not respond: {problem}"
+        )),
         AskError::Rejected(rejection) => rejection.into(),
         AskError::Stopping => ControlError::Stopping,
     }

@@ -42,7 +42,10 @@ pub(in crate::shovels) async fn clean_up(
                 Ok(is_settled) => return is_settled,
                 Err(error) => worker.record_failure(
                     &shared.clock,
-                    format!("the link was removed, but its queue upstream is not deleted yet: {error}"),
+                    format!(
+                        "the link was removed, but its queue on the upstream broker has not been deleted \
+                         yet: {error}"
+                    ),
                 ),
             }
             if permit.is_err() {
@@ -61,7 +64,8 @@ pub(in crate::shovels) async fn clean_up(
             vhost = link.vhost(),
             upstream = link.upstream().name(),
             queue = queue.as_str(),
-            "the queue of a removed federation link stays upstream: unless another link uses it, delete it there"
+            "the queue of a removed federation link remains on the upstream broker: unless another link \
+             uses it, delete it there"
         );
     }
 }
@@ -146,7 +150,7 @@ async fn delete(worker: &Worker, shared: &Shared, link: &Link, queue: &ShortStri
     if !shared.is_up_to_date(shared.clock.now_ms())
         || possible_successors(shared, link, queue) != Some(successors)
     {
-        return Err("this node may have missed that the link is back".to_owned());
+        return Err("the link may have been recreated without this node's knowledge".to_owned());
     }
     let delete = queue::Delete { queue: queue.clone(), ..queue::Delete::default() };
     in_time(client.call(AMQPClass::Queue(Queue::Delete(delete)))).await?;

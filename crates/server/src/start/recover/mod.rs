@@ -101,7 +101,8 @@ fn skip_offsets(state: &mut RecoveredState, cold: &ColdStore, now_ms: u64) -> Re
                 vhost = &*entry.vhost,
                 stream = &*entry.name,
                 next,
-                "skipping offsets, because this directory is a copy, or the node has crashed with a relaxed storage.sync"
+                "skipping stream offsets, because the data directory is a copy, or the node crashed with a \
+                 relaxed storage.sync"
             );
             store_queue(&mut batch, entry.id.0, queue, now_ms);
         }

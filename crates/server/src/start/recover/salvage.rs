@@ -165,8 +165,8 @@ impl Salvage {
             return Ok(());
         };
         let reason = format!(
-            "{damage}. This may have hit data of which the other nodes have no copy: restore a backup, or start with \
-             --salvage to keep everything readable; `warren check` says what that would lose"
+            "{damage}. The damage may affect data that no other node has a copy of: restore a backup, or \
+             start with --salvage to keep everything readable; `warren check` shows what would be lost"
         );
         Err(StorageError::Unreplicated { reason })
     }
@@ -333,7 +333,7 @@ impl Salvage {
             self.undeclared_from = Some(self.undeclared_from.map_or(id, |from| from.min(id)));
         }
         if !self.has_damage() {
-            self.report.damage.push("some declarations refer to missing ones".to_owned());
+            self.report.damage.push("some declarations refer to missing objects".to_owned());
         }
         self.report.losses.push(Loss::Object(reason));
     }

@@ -37,7 +37,7 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
         None => damaged("or the manifest that it names is missing or damaged"),
         Some((number, _)) if number < known_number => damaged("names an old manifest"),
         Some((number, bytes)) if number == known_number && bytes < known_bytes => {
-            damaged(&format!("names a manifest of {bytes} bytes that had {known_bytes} bytes"))
+            damaged(&format!("names a manifest that was truncated from {known_bytes} to {bytes} bytes"))
         }
         Some(_) => Ok(()),
     }

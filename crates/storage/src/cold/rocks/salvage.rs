@@ -76,7 +76,8 @@ impl ColdStore {
         pending.move_parts(&damaged_dir, dir, options).map_err(with_remedy)?;
         PendingParts::remove(dir)?;
         tracing::warn!(
-            "salvage: the rest of the damaged store is kept as '{}'; delete it when no messages are missing",
+            "salvage: the rest of the damaged store is kept as '{}'; delete it once you have checked that \
+             no messages are missing",
             damaged_dir.display()
         );
         let losses = ColdLosses { damage: Some(damage), ..pending.into_losses() };
@@ -122,8 +123,8 @@ fn with_remedy(error: StorageError) -> StorageError {
         return error;
     }
     let reason = format!(
-        "{error}; free about 64 MB and the size of its .sst files on this disk, and start again: nothing is lost, and \
-         the rebuild continues"
+        "{error}; free up about 64 MB plus the size of the cold store's .sst files on this disk, and start \
+         again: nothing is lost, and the rebuild continues"
     );
     StorageError::Cold { action: "be rebuilt", reason }
 }

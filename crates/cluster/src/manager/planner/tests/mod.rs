@@ -62,6 +62,7 @@ impl Model {
         self.nodes.insert(
             node,
             NodeView {
+                name: format!("node{node}"),
                 is_up: true,
                 intent: NodeIntent::Active,
                 placement,

@@ -25,7 +25,7 @@ export const path = (...segments) => segments.map(escaped).join('/');
 /** Browsers remove these segments from an address, even if escaped, so the request would address another object. */
 function escaped(segment) {
     if (segment === '.' || segment === '..')
-        throw new Error(`browsers cannot send requests for the name “${segment}”, use the command line`);
+        throw new Error(`browsers cannot send requests for the name “${segment}”; use the command line instead`);
     return encodeURIComponent(segment);
 }
 
@@ -69,7 +69,7 @@ async function call(
         respondedAtMs = Date.parse(response.headers.get('date')) + 1000 || Date.now();
     } catch (problem) {
         if (problem.name === 'AbortError') throw problem;
-        throw new ApiError(0, 'the broker does not respond', request);
+        throw new ApiError(0, 'the broker is not responding', request);
     }
     // A user without permission also gets a 401, but without the request to log in.
     const isLoginLost = response.status === 401 && response.headers.has('www-authenticate');

@@ -26,15 +26,15 @@ export function open(page) {
     const send = (action, name, body, success) =>
         attempt(action, () => post(path('cluster', name), body), success).then(page.reload);
     const act = {
-        rebalance: () => send('Rebalance leaders', 'rebalance', {}, 'Leaders are being rebalanced'),
+        rebalance: () => send('Rebalancing leaders', 'rebalance', {}, 'Leaders are being rebalanced'),
         async drain({ name, is_draining }) {
             const body = { node: name, on: !is_draining };
-            if (is_draining) return send(`End draining ${name}`, 'drain', body, `${name} serves clients again`);
-            const text = 'It hands over its leaders, accepts no new clients, and gradually closes the connected ones.';
+            if (is_draining) return send(`Ending the drain of ${name}`, 'drain', body, `Node ${name} accepts clients again`);
+            const text = 'The node will hand over its leaders, refuse new connections and gradually close existing ones.';
             if (await confirm(`Drain ${name}?`, text, 'Drain', () => post('cluster/drain', body))) page.reload();
         },
         async leave(node) {
-            const text = 'Its replicas are moved to other nodes, then it stops.';
+            const text = 'The node’s replicas will be moved to other nodes, and then the node will stop.';
             if (
                 await confirm(`Remove ${node.name} from the cluster?`, text, 'Remove', () =>
                     post('cluster/leave', { node: node.name, force: false }),
@@ -44,7 +44,7 @@ export function open(page) {
         },
         async forget(node) {
             const text =
-                'Only for a node that is permanently lost. Data that only it had is lost, and it can never rejoin with its old data directory.';
+                'Forget a node only if it is permanently lost. Data stored only on this node will be lost, and the node can never rejoin with its old data directory.';
             if (await confirm(`Forget ${node.name}?`, text, 'Forget', () => post('cluster/forget', { node: node.name })))
                 page.reload();
         },
@@ -91,9 +91,9 @@ function summary(cluster) {
     const leaderless = groups.filter((group) => !group.leader).length;
     return tiles([
         { name: 'Nodes up', text: count(up), more: `of ${count(cluster.nodes.length)}` },
-        { name: 'Groups', text: count(groups.length), more: leaderless > 0 && `${count(leaderless)} without a leader` },
+        { name: 'Raft groups', text: count(groups.length), more: leaderless > 0 && `${count(leaderless)} without a leader` },
         { name: 'Replicas in sync', text: count(inSync), more: `of ${count(members.length)}` },
-        { name: 'Largest lag', text: count(Math.max(0, ...groups.map(lagOf))), more: 'entries' },
+        { name: 'Largest lag', text: count(Math.max(0, ...groups.map(lagOf))), more: 'log entries' },
         { name: 'Replicas per group', text: count(cluster.replicas) },
     ]);
 }
@@ -162,10 +162,10 @@ function nodeActions(status, cluster, act) {
         'span',
         { class: 'row' },
         status.is_up &&
-            button(status.is_draining ? 'End draining' : 'Drain', () => act.drain(status), {
+            button(status.is_draining ? 'End drain' : 'Drain', () => act.drain(status), {
                 kind: 'small',
-                'aria-label': `${status.is_draining ? 'End draining' : 'Drain'} ${status.name}`,
-                title: 'A drained node leads no groups and serves no clients',
+                'aria-label': `${status.is_draining ? 'End drain' : 'Drain'} ${status.name}`,
+                title: 'A drained node leads no Raft groups and accepts no clients',
             }),
         status.is_up &&
             !status.is_leaving &&
@@ -271,10 +271,10 @@ function groupCard(cluster, act) {
         },
     ];
     return card(
-        'Groups',
-        { beside: h('span', { class: 'hint' }, 'A Raft group replicates its queues to all members') },
+        'Raft groups',
+        { beside: h('span', { class: 'hint' }, 'Each group replicates its queues to all of its members') },
         table({
-            caption: 'Groups',
+            caption: 'Raft groups',
             isStacked: true,
             rows: cluster.groups,
             keyOf: (group) => group.group,

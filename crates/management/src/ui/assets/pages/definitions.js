@@ -30,7 +30,7 @@ export function open(page) {
     const endpoint = () => (state.vhost ? path('definitions', state.vhost) : 'definitions');
 
     const save = () =>
-        attempt('Export definitions', async () => {
+        attempt('Exporting the definitions', async () => {
             const definitions = await get(endpoint(), undefined, { timeoutMs: EXPORT_TIMEOUT_MS });
             const name = [shared.overview?.cluster_name ?? 'warren', state.vhost, new Date().toISOString().slice(0, 10)]
                 .filter(Boolean)
@@ -82,7 +82,7 @@ export function open(page) {
             h(
                 'p',
                 { class: 'muted' },
-                'Users, virtual hosts, permissions, policies, queues, exchanges and bindings, but no messages. The file format is compatible with RabbitMQ.',
+                'Definitions include users, virtual hosts, permissions, policies, queues, exchanges and bindings, but not messages. The file format is compatible with RabbitMQ.',
             ),
             h(
                 'label',
@@ -104,7 +104,7 @@ export function open(page) {
                     h(
                         'div',
                         { class: 'body form' },
-                        h('p', {}, 'The file contains passwords as hashes only.'),
+                        h('p', {}, 'The file contains password hashes, but no plain-text passwords.'),
                         h('div', {}, button('Download definitions', save, { kind: 'primary' })),
                     ),
                 ),
@@ -152,7 +152,7 @@ function preview({ name, content, changedAt }) {
                 [
                     content.product_name ?? (content.rabbit_version && 'RabbitMQ'),
                     content.product_version ?? content.rabbit_version,
-                    `of ${date(changedAt)}`,
+                    `(modified ${date(changedAt)})`,
                 ]
                     .filter(Boolean)
                     .join(' '),
@@ -164,9 +164,9 @@ function preview({ name, content, changedAt }) {
             keyOf: (row) => row.section,
             columns: [
                 { label: 'Section', isHead: true, cell: (row) => row.section.replaceAll('_', ' ') },
-                { label: 'Number', number: true, cell: (row) => count(row.many) },
+                { label: 'Count', number: true, cell: (row) => count(row.many) },
             ],
-            empty: 'No known sections',
+            empty: 'The file contains no recognised definitions',
         }),
     );
 }

@@ -17,7 +17,7 @@ async function loadQueues(signal) {
 export const open = (page) =>
     waitingExchanges(page, {
         title: 'Delayed',
-        help: 'Messages wait in delay queues, which have a time to live, a dead-letter exchange and no consumer, and in exchanges of the type x-delayed-message. Open one to search, move or delete them.',
+        help: 'Delayed messages wait in x-delayed-message exchanges or in delay queues (queues with a TTL, a dead-letter exchange and no consumers). Open a queue or exchange to search, move or delete its messages.',
         tab: 'delayed',
         accepts: (exchange) => exchange.type === 'x-delayed-message',
         loadQueues,

@@ -143,7 +143,7 @@ export function open(page) {
                       {
                           beside:
                               (outgoing.isPart() || incoming.isPart()) &&
-                              h('span', { class: 'hint' }, 'Only the bindings shown in the tables'),
+                              h('span', { class: 'hint' }, 'Shows only the bindings on the current page of each table'),
                       },
                       graph({
                           vhost,
@@ -185,8 +185,8 @@ const details = (exchange) =>
         ['Policy', exchange.policy || 'none'],
         exchange.unroutable_keys && [
             'Unroutable',
-            `${count(exchange.message_stats.unroutable)} matched no queue. Last routing keys: ${exchange.unroutable_keys.map((key) => `"${key}"`).join(', ')}`,
+            `${count(exchange.message_stats.unroutable)} matched no queue. Recent routing keys: ${exchange.unroutable_keys.map((key) => `"${key}"`).join(', ')}`,
         ],
         exchange.next_deliver_at_ms && ['Next delivery', date(exchange.next_deliver_at_ms)],
-        exchange.transactions && ['Check queue', exchange.transactions.check_queue ?? 'none: new half messages are refused'],
+        exchange.transactions && ['Check queue', exchange.transactions.check_queue ?? 'none, so new half messages are refused'],
     ]);

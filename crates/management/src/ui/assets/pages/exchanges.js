@@ -48,8 +48,8 @@ export function features(exchange) {
         'span',
         { class: 'tags' },
         exchange.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
-        exchange.auto_delete && tag('auto-delete', '', 'Deleted with its last binding'),
-        exchange.internal && tag('internal', '', 'Clients cannot publish to it, only other exchanges can'),
+        exchange.auto_delete && tag('auto-delete', '', 'Deleted when its last binding is removed'),
+        exchange.internal && tag('internal', '', 'Receives messages only from other exchanges, not from clients'),
         exchange.policy && tag(`policy ${exchange.policy}`, 'accent'),
         argumentTags(exchange.arguments),
     );
@@ -99,7 +99,7 @@ export function deleteExchanges(exchanges) {
     const names = exchanges.length === 1 ? `exchange ${exchanges[0].name}` : `${exchanges.length} exchanges`;
     return confirm(
         `Delete ${names}?`,
-        'Its bindings are deleted too. Channels that publish to it will be closed.',
+        'Deleting an exchange also deletes its bindings. Channels that publish to a deleted exchange will be closed.',
         'Delete',
         () =>
             each(exchanges, (exchange) => remove(path('exchanges', exchange.vhost, exchange.name))).then(() =>
@@ -128,12 +128,12 @@ function declareExchange() {
                 help: (type) => TYPE_HELP[type],
             },
             { name: 'durable', label: 'Durable', type: 'checkbox', value: true, help: 'Survives a restart' },
-            { name: 'autoDelete', label: 'Auto-delete', type: 'checkbox', help: 'Deleted with its last binding' },
+            { name: 'autoDelete', label: 'Auto-delete', type: 'checkbox', help: 'Deleted when its last binding is removed' },
             {
                 name: 'internal',
                 label: 'Internal',
                 type: 'checkbox',
-                help: 'Clients cannot publish to it, only other exchanges can',
+                help: 'Receives messages only from other exchanges, not from clients',
             },
             { name: 'arguments', label: 'Arguments', type: 'pairs', known: exchangeArguments },
         ],
@@ -152,7 +152,7 @@ function declareExchange() {
 }
 
 const TYPE_HELP = {
-    direct: 'Routes to queues bound with exactly the routing key of the message',
+    direct: 'Routes to queues whose binding key equals the routing key',
     topic: 'Routes to queues whose binding pattern matches the routing key',
     fanout: 'Routes to all bound queues',
     headers: 'Routes by the headers of the message',

@@ -9,7 +9,7 @@ import { findings } from '../parts/findings.js';
 import { countColumn } from '../parts/table.js';
 import { wholeList } from '../parts/whole_list.js';
 
-const HELP = 'Refused logins and publishes, and closed channels and connections, of the last 24 hours';
+const HELP = 'Refused logins, refused publishes, and channel and connection errors in the last 24 hours';
 
 const hint = (...parts) => h('div', { class: 'hint' }, parts.filter(Boolean).join(' · '));
 const ago = (ms) => h('span', { title: date(ms) }, `${duration(Math.max(1000, brokerTimeMs() - ms))} ago`);
@@ -47,8 +47,8 @@ const COLUMNS = [
         ],
     },
     countColumn('Count', 'count'),
-    { label: 'Last', sort: 'age', class: 'nowrap', cell: (row) => ago(row.last_ms) },
-    { label: 'First', sort: 'first_ms', class: 'nowrap', rank: 'less', cell: (row) => ago(row.first_ms) },
+    { label: 'Last seen', sort: 'age', class: 'nowrap', cell: (row) => ago(row.last_ms) },
+    { label: 'First seen', sort: 'first_ms', class: 'nowrap', rank: 'less', cell: (row) => ago(row.first_ms) },
     { label: 'Node', sort: 'node', class: 'clip narrow', rank: 'least', cell: (row) => row.node },
 ];
 

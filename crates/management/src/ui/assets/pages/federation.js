@@ -16,14 +16,24 @@ const COLORS = { starting: 'warn', running: 'good', blocked: 'warn', error: 'bad
 const UPSTREAM = 'federation-upstream';
 
 const OPTIONS = [
-    { name: 'exchange', type: 'text', help: 'The exchange upstream, if it has another name' },
-    { name: 'queue', type: 'text', help: 'The queue upstream, if it has another name' },
-    { name: 'max-hops', type: 'number', example: '1', help: 'Number of links that a message may cross' },
-    { name: 'queue-type', type: 'text', example: 'quorum', help: 'Type of the queue in which messages wait upstream' },
-    { name: 'expires', type: 'number', example: '86400000', help: 'Milliseconds without the link until that queue is deleted' },
-    { name: 'message-ttl', type: 'number', example: '3600000', help: 'Milliseconds that messages may wait there' },
-    { name: 'prefetch-count', type: 'number', example: '1000', help: 'Maximum number of messages in transfer' },
-    { name: 'trust-user-id', type: 'boolean', help: 'Keeps the user_id of messages' },
+    { name: 'exchange', type: 'text', help: 'Name of the upstream exchange; defaults to the local name' },
+    { name: 'queue', type: 'text', help: 'Name of the upstream queue; defaults to the local name' },
+    { name: 'max-hops', type: 'number', example: '1', help: 'Maximum number of federation links that a message may cross' },
+    {
+        name: 'queue-type',
+        type: 'text',
+        example: 'quorum',
+        help: 'Type of the upstream queue that buffers messages for a federated exchange',
+    },
+    {
+        name: 'expires',
+        type: 'number',
+        example: '86400000',
+        help: 'Milliseconds for which the upstream queue is kept after the link disconnects',
+    },
+    { name: 'message-ttl', type: 'number', example: '3600000', help: 'TTL of messages in the upstream queue, in milliseconds' },
+    { name: 'prefetch-count', type: 'number', example: '1000', help: 'Maximum number of messages in flight' },
+    { name: 'trust-user-id', type: 'boolean', help: 'Keeps the user_id property of forwarded messages' },
 ];
 
 const VHOST = { label: 'Virtual host', sort: 'vhost', rank: 'least', cell: (row) => row.vhost };
@@ -68,14 +78,14 @@ export function open(page) {
             { label: 'Rate', number: true, cell: (link) => rate(link.forwarded_details.rate) },
             { label: 'Node', sort: 'node', rank: 'least', cell: (link) => link.node },
         ],
-        picking: picking('Restart', 'Restarted', 'link', 'Messages in transfer are completed first.', (link) =>
+        picking: picking('Restart', 'Restarted', 'link', 'Messages in flight are forwarded first.', (link) =>
             path('federation-links', 'vhost', link.vhost, link.id, link.node || 'none', 'restart'),
         ),
     });
 
     const upstreamList = wholeList({
         page,
-        caption: 'Upstreams and their sets',
+        caption: 'Upstreams and upstream sets',
         unit: ['upstream', 'upstreams'],
         sort: 'name',
         isStacked: true,
@@ -89,7 +99,7 @@ export function open(page) {
             'Delete',
             'Deleted',
             'upstream',
-            'Its links end. The messages that wait upstream for federated exchanges are deleted.',
+            'Deleting an upstream removes its links. For federated exchanges, the upstream queues and their messages are also deleted, unless resource-cleanup-mode is “never”.',
             (row) => path('parameters', row.component, row.vhost, row.name),
         ),
     });
@@ -113,7 +123,7 @@ export function open(page) {
             h(
                 'p',
                 { class: 'muted' },
-                'A policy with the key federation-upstream links its exchanges and queues to that upstream.',
+                'To federate exchanges or queues, add an upstream, and then add a policy whose federation-upstream key names that upstream.',
             ),
             linkList.view(links),
             may('policymaker') && [h('h2', {}, 'Upstreams'), upstreamList.view(parameters)],
@@ -147,7 +157,7 @@ async function add(page) {
                 type: 'text',
                 required: true,
                 placeholder: 'amqp://user:password@host/vhost',
-                help: 'Separate the nodes of a cluster by spaces',
+                help: 'For a cluster, enter the URIs of its nodes, separated by spaces',
             },
             { name: 'options', label: 'Options', type: 'pairs', known: OPTIONS, add: 'Add an option' },
         ],

@@ -60,7 +60,7 @@ export function open(page) {
             return h(
                 'div',
                 { class: 'empty' },
-                'Searches all queues and delayed messages of a virtual host, without changing them.',
+                'Enter an ID to search all queues and delayed messages in a virtual host. Searching does not affect the messages.',
             );
         if (search?.error)
             return h(
@@ -145,7 +145,7 @@ function resultView({ vhost, result: { messages, scanned, incomplete, timed_out:
                 { class: 'empty' },
                 isPartial
                     ? 'Not found in the scanned messages.'
-                    : 'Not found. The message may be acknowledged, expired, unroutable, or in a queue that you may not read.',
+                    : 'Not found. The message may have been acknowledged, expired or unroutable, or it may be in a queue that you have no permission to read.',
             ),
         h(
             'div',

@@ -36,11 +36,11 @@ export function open(page) {
             type: 'text',
             required: true,
             value: filters.filter,
-            help: 'error, warn, info or debug; or per module, such as info,warren::node=debug',
+            help: 'Enter error, warn, info or debug, or set levels per module, as in info,warren::node=debug',
         };
         const changed = await openDialog({
             title: `Log level of ${log.node}`,
-            text: 'It applies until the node restarts or reloads its configuration.',
+            text: 'The new level applies until the node restarts or reloads its configuration.',
             fields: [field],
             submit: 'Change',
             onSubmit: (values) => put('log-level', values),

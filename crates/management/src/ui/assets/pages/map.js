@@ -70,7 +70,7 @@ export function open(page) {
             connected.length > 0 &&
                 h(
                     'div',
-                    { class: 'graph map', role: 'region', 'aria-label': 'Paths of messages', tabindex: 0, key: 'paths' },
+                    { class: 'graph map', role: 'region', 'aria-label': 'Message routes', tabindex: 0, key: 'paths' },
                     connected.map(diagram),
                 ),
             single.length > 0 &&

@@ -83,9 +83,9 @@ export function open(page) {
             ['Free disk', `${bytes(node.disk_free)} (limit ${bytes(node.disk_free_limit)})`],
             ['File descriptors', ...ofLimit('fd_used', 'fd_total', count)],
             node.processors && ['Processors', count(node.processors)],
-            node.rates_mode && ['Rates', node.rates_mode],
-            node.os_pid && ['Process', node.os_pid],
-            node.db_dir && ['Data', h('code', {}, node.db_dir)],
+            node.rates_mode && ['Rates mode', node.rates_mode],
+            node.os_pid && ['Process ID', node.os_pid],
+            node.db_dir && ['Data directory', h('code', {}, node.db_dir)],
             node.log_files?.length > 0 && ['Logs', h('code', {}, node.log_files.join(' '))],
             node.config_files?.length > 0 && ['Configuration', h('code', {}, node.config_files.join(' '))],
         ]);
@@ -102,7 +102,7 @@ export function open(page) {
                 rows,
                 keyOf: (row) => row.part,
                 columns: [
-                    { label: 'Use', isHead: true, cell: (row) => row.part },
+                    { label: 'Category', isHead: true, cell: (row) => row.part },
                     { label: 'Size', number: true, cell: (row) => [bytes(row.size), meter(row.size, rows[0].size)] },
                 ],
             }),

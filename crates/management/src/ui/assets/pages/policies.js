@@ -115,7 +115,7 @@ function policyList(page, kind) {
         const policyText = chosen.length === 1 ? `${texts.singular} ${chosen[0].name}` : `${chosen.length} ${texts.plural}`;
         const ok = await confirm(
             `Delete ${policyText}?`,
-            'Its settings no longer apply to matching queues and exchanges.',
+            'The settings of a deleted policy no longer apply to the queues and exchanges that it matched.',
             'Delete',
             () =>
                 each(chosen, (policy) => remove(path(kind, policy.vhost, policy.name))).then(() => done(`Deleted ${policyText}`)),
@@ -146,7 +146,7 @@ async function edit(page, kind, policy) {
             required: true,
             value: policy?.pattern ?? '',
             placeholder: '^orders\\.',
-            help: 'Regular expression for names; ^ matches the beginning, $ the end',
+            help: 'Regular expression that is matched against queue and exchange names',
         },
         { name: 'target', label: 'Applies to', type: 'select', options: texts.targets, value: policy?.['apply-to'] },
         {
@@ -192,7 +192,7 @@ async function save(kind, vhost, name, body) {
     const send = () => put(endpoint, body);
     if (effect.warnings.length === 0) await send();
     else if (!(await confirm(`Save ${singular} ${name}?`, warningsView(effect), 'Save anyway', send))) return KEEP_OPEN;
-    done(`Saved ${singular} ${name}`, `It applies to ${objectsText(effect)}.`);
+    done(`Saved ${singular} ${name}`, `The policy applies to ${objectsText(effect)}.`);
 }
 
 const warningsView = (effect) =>
@@ -204,7 +204,7 @@ const warningsView = (effect) =>
             { class: 'warnings' },
             effect.warnings.map((warning) => h('li', {}, warning)),
         ),
-        h('p', {}, `It would apply to ${objectsText(effect)}.`),
+        h('p', {}, `The policy would apply to ${objectsText(effect)}.`),
     );
 
 /** Names the objects of a dry run, such as "queue a, queue b and 7 more". */

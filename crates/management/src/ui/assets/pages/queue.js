@@ -53,11 +53,11 @@ export function open(page) {
 
     const pause = () =>
         attempt(
-            'Pause the queue',
+            'Pausing the queue',
             () => put(`${endpoint}/pause`, {}),
             'Queue paused: it accepts messages, but delivers none',
         ).then(page.reload);
-    const resume = () => attempt('Resume the queue', () => put(`${endpoint}/resume`, {}), 'Queue resumed').then(page.reload);
+    const resume = () => attempt('Resuming the queue', () => put(`${endpoint}/resume`, {}), 'Queue resumed').then(page.reload);
 
     const actions = () => [
         !page.query.tab && rangePicker(page),
@@ -189,7 +189,7 @@ function settingsOf(page, queue) {
         ['Exclusive', queue.exclusive ? 'yes' : 'no'],
         ['Arguments', tagsOf(queue.arguments)],
         queue.previous_arguments && [
-            'Previous arguments, still accepted',
+            'Previous arguments (still accepted)',
             h('span', { class: 'tags' }, tagsOf(queue.previous_arguments), button('Stop accepting', forget, { kind: 'small' })),
         ],
         ['Policy', queue.policy ? h('a', { href: link(['policies']) }, queue.policy) : none()],

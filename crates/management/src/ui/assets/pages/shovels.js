@@ -19,18 +19,22 @@ const OPTIONS = [
     {
         name: 'dest-drop-unroutable',
         type: 'boolean',
-        help: 'Acknowledges messages that match no binding of the destination exchange',
+        help: 'Drops messages that the destination exchange cannot route, instead of leaving them in the source',
     },
-    { name: 'src-prefetch-count', type: 'number', example: '1000', help: 'Maximum number of messages in transfer' },
+    { name: 'src-prefetch-count', type: 'number', example: '1000', help: 'Maximum number of messages in flight' },
     {
         name: 'src-delete-after',
         type: 'text',
         example: 'queue-length',
-        help: 'The shovel deletes itself after this number of messages',
+        help: 'Deletes the shovel after this many messages, or after the initial backlog with queue-length',
     },
-    { name: 'reconnect-delay', type: 'number', example: '1', help: 'Seconds; 0 never reconnects' },
-    { name: 'dest-add-forward-headers', type: 'boolean', help: 'Adds the header x-shovelled' },
-    { name: 'dest-on-demand', type: 'boolean', help: 'Moves messages only while the destination queue has free consumers' },
+    { name: 'reconnect-delay', type: 'number', example: '1', help: 'Seconds before reconnecting; 0 disables reconnection' },
+    { name: 'dest-add-forward-headers', type: 'boolean', help: 'Adds the x-shovelled header to each message' },
+    {
+        name: 'dest-on-demand',
+        type: 'boolean',
+        help: 'Moves messages only while the destination queue has consumers with spare capacity',
+    },
 ];
 
 export function open(page) {
@@ -66,7 +70,7 @@ export function open(page) {
     async function act(chosen, clear, [verb, past], ...suffix) {
         const object = chosen.length === 1 ? `shovel ${chosen[0].name}` : `${chosen.length} shovels`;
         const send = (shovel) => remove(path('shovels', 'vhost', shovel.vhost, shovel.name, ...suffix));
-        if (!(await confirm(`${verb} ${object}?`, 'Messages in transfer are completed first.', verb, () => each(chosen, send))))
+        if (!(await confirm(`${verb} ${object}?`, 'Messages in flight are forwarded first.', verb, () => each(chosen, send))))
             return;
         done(`${past} ${object}`);
         clear();
@@ -106,7 +110,7 @@ function endFields(end, title) {
             label: `${title} URI`,
             type: 'text',
             placeholder: 'amqp://user:password@host/vhost',
-            help: 'Empty for this virtual host',
+            help: 'Leave empty to use the selected virtual host on this broker',
         },
         {
             name: end,

@@ -23,13 +23,13 @@ function checkQueue({ vhost, transactions }) {
     if (!name) return '–';
     return transactions.check_queue_exists
         ? h('a', { href: link(['queues', vhost, name]) }, name)
-        : [name, ' ', tag('missing', 'bad', 'Transaction checks are lost')];
+        : [name, ' ', tag('missing', 'bad', 'The check queue does not exist, so transaction checks are lost')];
 }
 
 export const open = (page) =>
     waitingExchanges(page, {
         title: 'Transactions',
-        help: 'Half messages wait for their commit in exchanges with x-transaction-check-queue. They are in doubt when no check was answered, and stay until they are resolved.',
+        help: 'An exchange with the argument x-transaction-check-queue holds each transactional message (half message) until it is committed or rolled back. If the application answers none of the broker’s transaction checks, the message is in doubt, and is kept until someone resolves it.',
         tab: 'transactions',
         accepts: (exchange) => exchange.transactional,
         weight: (exchange) => exchange.transactions?.in_doubt,

@@ -14,7 +14,7 @@ import { failed } from '../parts/toast.js';
 import { wholeList } from '../parts/whole_list.js';
 
 const HELP =
-    'The broker keeps confirmed messages that it could not place. Repair the cause, then retry them. You see those from queues and exchanges that you may read.';
+    'The broker keeps confirmed messages that it could not deliver to a target queue, such as dead letters whose exchange is missing. Fix the cause, and then retry the messages. Only sources that you have permission to read are listed.';
 const SHOWN_MAX = 10;
 /** Counting reads all messages, so the page waits this many times as long as it took before it counts again. */
 const PAUSE_FACTOR = 10;
@@ -63,7 +63,7 @@ export function open(page) {
             shown = { group, messages };
             page.redraw();
         } catch (problem) {
-            failed('Show messages', problem);
+            failed('Loading the messages', problem);
         }
     }
 
@@ -80,9 +80,9 @@ export function open(page) {
     const reason = (group) => [
         reasonText(group.reason),
         ' ',
-        group.at_least_once && tag('at least once', '', 'The broker retries these messages by itself'),
+        group.at_least_once && tag('at least once', '', 'The broker retries these messages automatically'),
         hint(group.remedy),
-        hint(`The newest was to go ${wayOf(group)}`),
+        hint(`The newest message was addressed ${wayOf(group)}`),
         actions(group),
     ];
     const columns = [
@@ -118,7 +118,8 @@ export function open(page) {
 
     const view = () => [
         heading('Undeliverable'),
-        groups?.some((group) => !group.is_complete) && notice('partial', 'There are more messages than could be counted.'),
+        groups?.some((group) => !group.is_complete) &&
+            notice('partial', 'The counts are incomplete, because there are too many messages to count.'),
         h(
             'div',
             { class: 'stack' },

@@ -14,7 +14,7 @@ const TAGS = [
     ['administrator', 'administrator: full access'],
     ['monitoring', 'monitoring: read access to everything'],
     ['policymaker', 'policymaker: manages policies'],
-    ['management', 'management: access to own virtual hosts'],
+    ['management', 'management: access to the user’s own virtual hosts'],
 ];
 const TAG_NAMES = TAGS.map(([name]) => name);
 
@@ -153,7 +153,7 @@ const addUser = () =>
         fields: userForm(),
         async onSubmit(values) {
             await put(path('users', values.name), userBody(values));
-            done(`User ${values.name} added, but it has no permissions yet`);
+            done(`User ${values.name} added, with no permissions yet`);
             return values.name;
         },
     });

@@ -38,20 +38,20 @@ export function open(page) {
 
     const switchFirehose = () =>
         attempt(
-            'Switch the firehose',
+            vhost.tracing ? 'Stopping the firehose' : 'Starting the firehose',
             () => put(endpoint, { ...metadataOf(vhost), tracing: !vhost.tracing }),
             vhost.tracing ? 'Firehose stopped' : 'Firehose started: messages are copied to amq.rabbitmq.trace',
         ).then(page.reload);
 
     const protect = () =>
         attempt(
-            'Protect from deletion',
+            'Enabling deletion protection',
             () => post(`${endpoint}/deletion/protection`, {}),
             'Virtual host protected from deletion',
         ).then(page.reload);
     const unprotect = () =>
         attempt(
-            'Remove deletion protection',
+            'Removing deletion protection',
             () => remove(`${endpoint}/deletion/protection`),
             'Deletion protection removed',
         ).then(page.reload);

@@ -87,13 +87,13 @@ export function open(page) {
 
 export function vhostState(vhost) {
     const down = Object.entries(vhost.cluster_state ?? {}).filter(([, name]) => name !== 'running');
-    return down.length === 0 ? state('running', 'good') : state(`not on ${down.map(([node]) => node).join(', ')}`, 'bad');
+    return down.length === 0 ? state('running', 'good') : state(`not running on ${down.map(([node]) => node).join(', ')}`, 'bad');
 }
 
 const addVhost = () =>
     openDialog({
         title: 'Add a virtual host',
-        text: 'A virtual host has separate exchanges, queues and permissions.',
+        text: 'Each virtual host has its own exchanges, queues and permissions.',
         submit: 'Add',
         fields: [
             { name: 'name', label: 'Name', type: 'text', required: true },
@@ -104,7 +104,7 @@ const addVhost = () =>
                 label: 'Default queue type',
                 type: 'select',
                 options: [
-                    ['', 'Default of the broker'],
+                    ['', 'Broker default'],
                     ['classic', 'Classic'],
                     ['quorum', 'Quorum'],
                     ['stream', 'Stream'],
@@ -129,7 +129,7 @@ export const deleteVhost = (vhost) =>
         text: h(
             'p',
             {},
-            `This deletes all its queues with ${plural(vhost.messages ?? 0, 'message')}, exchanges, bindings, policies and permissions, and closes all its connections.`,
+            `This deletes the virtual host’s queues (holding ${plural(vhost.messages ?? 0, 'message')}), exchanges, bindings, policies and permissions, and closes all of its connections.`,
         ),
         fields: [
             {

@@ -65,7 +65,7 @@ async function bind({ end, vhost, name, kind, changed }) {
     const fields = [
         end === 'destination' && {
             name: 'type',
-            label: 'To a',
+            label: 'Destination type',
             type: 'select',
             options: [
                 ['queue', 'Queue'],
@@ -85,7 +85,7 @@ async function bind({ end, vhost, name, kind, changed }) {
             name: 'key',
             label: 'Routing key',
             type: 'text',
-            help: 'For topic exchanges: words separated by dots; * matches one word, # any number of words',
+            help: 'For topic exchanges: words separated by dots; * matches one word, and # matches zero or more words',
         },
         { name: 'arguments', label: 'Arguments', type: 'pairs', known: BINDING_ARGUMENTS },
     ];
@@ -117,7 +117,7 @@ async function unbind(binding, changed) {
         binding.destination,
         binding.properties_key,
     );
-    const text = `This binding no longer routes messages from ${binding.source} with the routing key “${binding.routing_key}” to ${binding.destination}.`;
+    const text = `This binding will no longer route messages from ${binding.source} with the routing key “${binding.routing_key}” to ${binding.destination}.`;
     if (!(await confirm(`Remove the binding of ${binding.destination}?`, text, 'Remove the binding', () => remove(endpoint))))
         return;
     done('Binding removed');

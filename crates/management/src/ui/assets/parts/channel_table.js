@@ -12,13 +12,13 @@ export function channelState(channel) {
     return state(name, name === 'running' ? 'good' : /block|flow/.test(name) ? 'warn' : '');
 }
 
-export const linkAddress = ({ address }) => address || 'in each message';
+export const linkAddress = ({ address }) => address || 'set per message';
 
 export const mode = (channel) =>
     h(
         'span',
         { class: 'tags' },
-        channel.link && tag(channel.link.role, 'accent', `Link of AMQP 1.0: ${linkAddress(channel.link)}`),
+        channel.link && tag(channel.link.role, 'accent', `AMQP 1.0 link, address: ${linkAddress(channel.link)}`),
         channel.confirm && tag('confirms', 'accent', 'Publisher confirms enabled'),
         channel.transactional && tag('transactional', 'accent'),
     );

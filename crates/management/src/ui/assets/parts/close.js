@@ -15,7 +15,7 @@ export function closeConnections(connections) {
         text: h(
             'p',
             {},
-            'This closes its channels and consumers. Unacknowledged messages are redelivered. Most clients reconnect immediately.',
+            'Closing a connection closes its channels and cancels its consumers. Unacknowledged messages are redelivered. Most clients reconnect immediately.',
         ),
         fields: [{ name: 'reason', label: 'Reason', type: 'text', value: 'Closed via management', help: 'Sent to the client' }],
         submit: 'Close',

@@ -27,7 +27,7 @@ export const CONSUMER_COLUMNS = [
         sort: 'ack_required',
         rank: 'least',
         cell: (consumer) =>
-            consumer.ack_required ? 'yes' : tag('no', 'warn', 'Automatic acknowledgement when a message is sent'),
+            consumer.ack_required ? 'yes' : tag('no', 'warn', 'Messages are acknowledged automatically as soon as they are sent'),
     },
     {
         label: 'Prefetch',
@@ -45,7 +45,7 @@ export const CONSUMER_COLUMNS = [
     },
     countColumn('Unacked', 'messages_unacknowledged'),
     {
-        label: 'Oldest',
+        label: 'Oldest unacked',
         help: 'The age of the oldest unacknowledged delivery',
         sort: 'oldest_unacknowledged_age_ms',
         number: true,

@@ -6,5 +6,5 @@ import { done, failed } from './toast.js';
 export function copyText(element) {
     getSelection().selectAllChildren(element);
     if (document.execCommand('copy')) done('Copied');
-    else failed('Copy', 'the browser does not allow it; the text is selected');
+    else failed('Copying', 'the browser denied access to the clipboard; copy the selected text yourself');
 }

@@ -6,7 +6,7 @@ import { date, plural, value } from '../core/format.js';
 const REASONS = new Map([
     ['rejected', 'Rejected by a consumer of'],
     ['expired', 'Expired in'],
-    ['maxlen', 'Over the length limit of'],
+    ['maxlen', 'Exceeded the length limit of'],
     ['delivery_limit', 'Reached the delivery limit of'],
 ]);
 

@@ -88,7 +88,7 @@ export function findings(page, { type, name } = {}) {
             card(
                 list.some(needsAction) ? 'Needs attention' : 'Notes',
                 {
-                    beside: failure() && h('span', { class: 'hint' }, `Not up to date: ${failure().message}`),
+                    beside: failure() && h('span', { class: 'hint' }, `Could not be refreshed: ${failure().message}`),
                     actions:
                         list.length > first.length &&
                         button(showsAll ? 'Show fewer' : `Show all ${count(list.length)}`, toggleAll, { kind: 'small' }),
@@ -147,7 +147,7 @@ function foldNotes(list) {
 function objectLink(finding) {
     const { type, vhost, name } = finding.object;
     const href = LINKS[type]?.(finding.object, finding);
-    const text = `${type === 'client' ? 'a client of' : type} ${name || '(default)'}`;
+    const text = `${type === 'client' ? 'a client of user' : type} ${name || '(default)'}`;
     return [href ? h('a', { href }, text) : text, vhost && vhost !== '/' && ` in ${vhost}`];
 }
 

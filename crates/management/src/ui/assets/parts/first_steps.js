@@ -20,10 +20,10 @@ export function firstSteps({ listeners = [] }) {
             h(
                 'p',
                 {},
-                'There are no queues and no connections yet. Clients for RabbitMQ (AMQP 0-9-1) can connect to this broker. This Python program creates a queue and publishes a message:',
+                'There are no queues and no connections yet. RabbitMQ clients (AMQP 0-9-1) can connect to this broker. This Python program creates a queue and publishes a message:',
             ),
             h('pre', { class: 'payload', tabindex: 0, role: 'region', 'aria-label': 'Example' }, example),
-            h('p', {}, 'The charts appear here as soon as the broker is used.'),
+            h('p', {}, 'Charts will appear here as soon as the broker is in use.'),
         ),
     );
 }

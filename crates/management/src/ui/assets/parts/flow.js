@@ -18,6 +18,6 @@ export function flowCard({ name, flow }) {
     return card(
         'Where messages went',
         { beside: undeliverable },
-        h('div', { class: 'body' }, definitionList([['Entered', count(flow.entered)], ...left])),
+        h('div', { class: 'body' }, definitionList([['Received', count(flow.entered)], ...left])),
     );
 }

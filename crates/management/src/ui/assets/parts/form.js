@@ -80,7 +80,7 @@ function pairProblem({ name, type, text }) {
         try {
             JSON.parse(text);
         } catch {
-            return `${name} must be a list or object in JSON`;
+            return `${name} must be a JSON list or object`;
         }
     }
     return '';

@@ -44,7 +44,7 @@ export function getMessages(page, { vhost, name }) {
             });
             announce(plural(state.messages.length, 'message'));
         } catch (error) {
-            failed('Get messages', error);
+            failed('Getting messages', error);
         }
         state.isBusy = false;
         page.redraw();
@@ -54,7 +54,7 @@ export function getMessages(page, { vhost, name }) {
     const view = () => [
         card(
             'Get messages',
-            { beside: h('span', { class: 'hint' }, 'Like a consumer') },
+            { beside: h('span', { class: 'hint' }, 'Fetches messages from the queue, as a consumer would') },
             h(
                 'div',
                 { class: 'body' },

@@ -67,7 +67,9 @@ function edgesOf(columnOf, bindings) {
 }
 
 export function labelOf({ routing_key: key, arguments: given = {} }) {
-    const texts = Object.entries(given).map(([name, value]) => `${name}=${value}`);
+    const texts = Object.entries(given).map(
+        ([name, value]) => `${name}=${typeof value === 'object' ? JSON.stringify(value) : value}`,
+    );
     return texts.length > 0 ? texts.join(' ') : key;
 }
 

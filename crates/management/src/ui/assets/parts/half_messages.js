@@ -21,12 +21,12 @@ const RESOLUTIONS = {
     commit: {
         verb: 'Commit',
         result: 'committed',
-        text: 'Consumers receive the message. Do this only if the application’s database has the transaction.',
+        text: 'The message will be released to consumers. Commit only if the transaction was committed in the application’s database.',
     },
     rollback: {
         verb: 'Roll back',
         result: 'rolled back',
-        text: 'The message is deleted. Do this only if the transaction is not in the application’s database and cannot still be open.',
+        text: 'The message will be deleted. Roll back only if the transaction was not committed in the application’s database and cannot still be open.',
     },
 };
 
@@ -34,11 +34,11 @@ export const transactionWarnings = ({ in_doubt: inDoubt, check_queue: queue, che
     inDoubt > 0 &&
         notice(
             'transactions_in_doubt',
-            `${plural(inDoubt, 'transaction is', 'transactions are')} in doubt: no check was answered. Commit or roll back each one.`,
+            `${plural(inDoubt, 'transaction is', 'transactions are')} in doubt, because the application did not answer the transaction checks. Commit or roll back each one.`,
         ),
     queue &&
         !exists &&
-        notice('check-queue', `The check queue ${queue} does not exist, so transaction checks are lost. Declare it.`),
+        notice('check-queue', `The check queue ${queue} does not exist, so transaction checks are lost. Declare the queue.`),
 ];
 
 export function halfMessages(page, endpoint) {
@@ -63,11 +63,11 @@ export function halfMessages(page, endpoint) {
     }
 
     const send = (id, action) => post(`${endpoint}/${path('transactions', id, action)}`);
-    const check = (id) => attempt(`Check transaction ${id}`, () => send(id, 'check'), `Check for transaction ${id} sent`);
+    const check = (id) => attempt(`Checking transaction ${id}`, () => send(id, 'check'), `Check for transaction ${id} sent`);
 
     async function resolve(id, action) {
         const { verb, result, text } = RESOLUTIONS[action];
-        await confirm(`${verb} transaction ${id}?`, `${text} The outcome is final.`, verb, () =>
+        await confirm(`${verb} transaction ${id}?`, `${text} This cannot be undone.`, verb, () =>
             send(id, action).then(() => done(`Transaction ${id} ${result}`)),
         );
         showFrom(shown.from);

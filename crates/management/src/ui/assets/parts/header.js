@@ -17,9 +17,9 @@ const INTERVALS = [
 ];
 
 const THEMES = {
-    auto: ['half', 'light', 'Colours: system setting'],
-    light: ['sun', 'dark', 'Colours: light'],
-    dark: ['moon', 'auto', 'Colours: dark'],
+    auto: ['half', 'light', 'Theme: system setting'],
+    light: ['sun', 'dark', 'Theme: light'],
+    dark: ['moon', 'auto', 'Theme: dark'],
 };
 
 export function header({ shell, act, user }) {
@@ -92,8 +92,8 @@ function refreshControl(shell, act) {
             'select',
             {
                 value: String(settings.intervalMs),
-                'aria-label': 'Refresh every',
-                title: 'Refresh every',
+                'aria-label': 'Refresh interval',
+                title: 'Refresh interval',
                 on: { change: (event) => act.interval(Number(event.target.value)) },
             },
             INTERVALS.map(([ms, text]) => h('option', { value: String(ms), key: ms }, text)),

@@ -20,7 +20,7 @@ const source = ({ vhost, queue, delayed_exchange: exchange }) =>
 
 export function jobTable(jobs, { isOfQueue = false, changed }) {
     const cancel = (job) =>
-        attempt(`Cancel job ${job.id}`, () => remove(path('jobs', job.id)), `Job ${job.id} cancelled`).then(changed);
+        attempt(`Cancelling job ${job.id}`, () => remove(path('jobs', job.id)), `Job ${job.id} cancelled`).then(changed);
     const cancelButton = (job) =>
         button('Cancel', () => cancel(job), { kind: 'small danger', 'aria-label': `Cancel job ${job.id}` });
     const columns = [
@@ -70,10 +70,10 @@ export function jobTable(jobs, { isOfQueue = false, changed }) {
         },
     ];
     return table({
-        caption: `${plural(jobs.length, 'job')} on messages`,
+        caption: `${plural(jobs.length, 'message job')}`,
         rows: jobs,
         keyOf: (job) => job.id,
         columns: columns.filter(Boolean),
-        empty: 'No jobs. Start one on the Messages tab of a queue.',
+        empty: 'No jobs. A job moves, copies or deletes messages. Start one from the Messages tab of a queue.',
     });
 }

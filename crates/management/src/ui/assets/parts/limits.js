@@ -51,9 +51,11 @@ export function limitTable({ kind, name, limits, changed }) {
                                 button(
                                     'Clear',
                                     () =>
-                                        attempt('Clear limit', () => remove(path(kind, name, limit)), 'Limit cleared').then(
-                                            changed,
-                                        ),
+                                        attempt(
+                                            'Clearing the limit',
+                                            () => remove(path(kind, name, limit)),
+                                            'Limit cleared',
+                                        ).then(changed),
                                     { kind: 'small danger', 'aria-label': `Clear ${NAMES[limit]}` },
                                 ),
                         ),
@@ -73,7 +75,7 @@ async function set(kind, name, limit, current, changed) {
                 type: 'number',
                 required: true,
                 value: current === undefined ? '' : String(current),
-                help: '0 allows none; a negative number means no limit',
+                help: 'Enter 0 to allow none, or a negative number for no limit',
             },
         ],
         submit: 'Set',

@@ -12,32 +12,36 @@ const TEXTS = {
     delete: {
         title: 'Delete messages',
         submit: 'Delete',
-        text: 'Messages that a consumer has stay, unless their delivery count is 2 or more.',
-        ifDelayed: 'They are never delivered.',
-        ifUndeliverable: 'They are never delivered.',
+        text: 'Messages that a consumer currently holds are skipped, unless they have been requeued at least 10 times (twice, if you selected them).',
+        ifDelayed: 'The messages will never be delivered.',
+        ifUndeliverable: 'The messages will never be delivered.',
     },
     move: {
         title: 'Move messages',
         submit: 'Move',
-        text: 'They are published to another queue or exchange, and removed from this queue once they are stored there.',
-        ifDelayed: 'They are published to a queue or exchange now, without the rest of their delay.',
+        text: 'The messages are published to another queue or exchange, and removed from here once the destination has stored them.',
+        ifDelayed: 'The messages are published to a queue or exchange immediately, skipping their remaining delay.',
     },
-    copy: { title: 'Copy messages', submit: 'Copy', text: 'They are published again, and also stay here.' },
+    copy: {
+        title: 'Copy messages',
+        submit: 'Copy',
+        text: 'Copies are published to the destination, and the originals stay here.',
+    },
     release: {
         title: 'Release messages',
         submit: 'Release',
-        text: 'Those that wait for a retry become ready now.',
-        ifDelayed: 'Their delay ends now, and the exchange routes them.',
+        text: 'Messages that are waiting for a retry become ready immediately.',
+        ifDelayed: 'The exchange routes the messages immediately, skipping their remaining delay.',
     },
     retry: {
         title: 'Retry messages',
         submit: 'Retry',
-        text: 'They take the way that has failed again, and stay here if it still fails.',
+        text: 'The broker tries again to deliver the messages to their target. Messages that fail again stay here.',
     },
     redrive: {
         title: 'Redrive messages',
         submit: 'Redrive',
-        text: 'Dead-lettered messages return to the queue or exchange they came from. Other messages stay.',
+        text: 'Dead-lettered messages return to the queue or exchange they came from. Other messages stay in this queue.',
     },
 };
 
@@ -141,7 +145,8 @@ export function jobResult(job) {
         : ({ release: 'released', retry: 'retried' }[job.action] ?? 'deleted');
     const rest = [
         job.failed > 0 && `${count(job.failed)} failed`,
-        job.in_delivery > 0 && `${count(job.in_delivery)} left because a consumer has ${job.in_delivery === 1 ? 'it' : 'them'}`,
+        job.in_delivery > 0 &&
+            `${count(job.in_delivery)} skipped because a consumer holds ${job.in_delivery === 1 ? 'it' : 'them'}`,
     ];
     return [`${subject} ${action}`, ...rest].filter(Boolean).join(', ');
 }

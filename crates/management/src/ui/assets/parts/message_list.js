@@ -48,7 +48,7 @@ function checkbox(label, messages, { picked, redraw }) {
         checked: pickedCount > 0 && pickedCount === ids.length,
         indeterminate: pickedCount > 0 && pickedCount < ids.length,
         disabled: ids.length === 0,
-        title: ids.length === 0 && 'Jobs cannot take a message that is being delivered',
+        title: ids.length === 0 && 'Messages cannot be selected while they are being delivered or dead-lettered',
         on: { change },
     });
 }
@@ -67,7 +67,7 @@ function groupHeading(reasonText, messages, options) {
             button('Only these', narrow, {
                 kind: 'small plain',
                 'aria-label': `Only these: ${title}`,
-                title: 'Filters the whole queue, so that a job applies to all messages with this reason',
+                title: 'Filter the whole queue by this dead-letter reason, so that you can move or delete all matching messages',
             }),
     );
 }

@@ -9,8 +9,8 @@ const HEX_BYTES_MAX = 4096;
 const DEATH_HEADER = /^x-(death|(first|last)-death-(reason|queue|exchange))$/;
 
 const STATES = {
-    unacknowledged: ['unacked', 'accent', 'A consumer has this message'],
-    delayed: ['retry delay', 'warn', 'Waits for its next delivery'],
+    unacknowledged: ['unacked', 'accent', 'Delivered to a consumer, but not yet acknowledged'],
+    delayed: ['retry delay', 'warn', 'Waiting for its retry delay to end'],
     dead_lettering: ['being dead-lettered', 'warn'],
     in_doubt: ['in doubt', 'bad'],
 };
@@ -99,6 +99,6 @@ function hex(base64) {
         const text = part.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : '·')).join('');
         lines.push(`${at.toString(16).padStart(6, '0')}  ${numbers.padEnd(48)} ${text}`);
     }
-    if (data.length > HEX_BYTES_MAX) lines.push(`… ${count(data.length - HEX_BYTES_MAX)} bytes more`);
+    if (data.length > HEX_BYTES_MAX) lines.push(`… ${count(data.length - HEX_BYTES_MAX)} more bytes`);
     return lines.join('\n');
 }

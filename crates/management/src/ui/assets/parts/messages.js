@@ -218,7 +218,11 @@ export function messages(page, { vhost, name, queue }) {
     const view = () => [
         card(
             'Browse messages',
-            { id: 'browse', beside: h('span', { class: 'hint least' }, 'Does not change the messages'), actions: actions() },
+            {
+                id: 'browse',
+                beside: h('span', { class: 'hint least' }, 'Browsing does not affect the messages'),
+                actions: actions(),
+            },
             h(
                 'form',
                 {
@@ -235,7 +239,7 @@ export function messages(page, { vhost, name, queue }) {
         ),
         state.jobs.length > 0 &&
             card(
-                `Jobs of this ${isDelayed ? 'exchange' : 'queue'}`,
+                `Jobs for this ${isDelayed ? 'exchange' : 'queue'}`,
                 { id: 'jobs' },
                 jobTable(state.jobs, { isOfQueue: true, changed: page.reload }),
             ),

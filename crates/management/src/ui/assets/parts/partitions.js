@@ -74,7 +74,7 @@ export function partitionList(vhost) {
     const view = () =>
         card(
             'Partitions',
-            { beside: total > SHOWN_MAX && h('span', { class: 'hint' }, `The first ${SHOWN_MAX}`) },
+            { beside: total > SHOWN_MAX && h('span', { class: 'hint' }, `Only the first ${SHOWN_MAX} partitions are shown`) },
             table({
                 caption: 'Partitions',
                 isStacked: true,

@@ -11,7 +11,8 @@ import { done } from './toast.js';
 
 const code = (label, field) => ({ label, cell: (row) => h('code', {}, row[field] === '' ? '(none)' : row[field]) });
 
-const PATTERN_HELP = 'Regular expression for names of exchanges and queues; .* matches all, an empty one none.';
+const PATTERN_HELP =
+    'Each permission is a regular expression for exchange and queue names: .* matches every name, and an empty pattern matches none.';
 
 /** Either `user` or `vhost` is given; the first column shows the other one. */
 export function permissionTable({ permissions, user, vhost, users, changed }) {
@@ -96,7 +97,7 @@ async function clear(row, changed) {
     if (
         !(await confirm(
             `Clear the permissions of ${row.user} in ${row.vhost}?`,
-            'The user can no longer access the virtual host.',
+            'The user will no longer be able to access the virtual host.',
             'Clear',
             () => remove(path('permissions', row.vhost, row.user)),
         ))
@@ -130,7 +131,7 @@ export function topicPermissionTable({ permissions, user, vhost, users, changed 
                         }),
                 },
             ],
-            empty: 'No topic permissions, all routing keys are allowed',
+            empty: 'No topic permissions are set, so all routing keys are allowed',
         }),
     );
 }

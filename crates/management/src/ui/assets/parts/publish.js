@@ -12,7 +12,7 @@ const PROPERTIES = [
     { name: 'reply_to', type: 'text' },
     { name: 'expiration', type: 'text', help: 'Milliseconds until the message expires' },
     { name: 'message_id', type: 'text' },
-    { name: 'timestamp', type: 'number', help: 'Seconds since 1970' },
+    { name: 'timestamp', type: 'number', help: 'Unix time in seconds' },
     { name: 'type', type: 'text' },
     { name: 'user_id', type: 'text', help: 'Must be the current user' },
     { name: 'app_id', type: 'text' },

@@ -45,7 +45,7 @@ export function featureTabs(page, queue) {
                 invalid: 'Invalid headers',
                 refused: 'Refused',
             },
-            order: 'missing numbers',
+            order: 'missing sequence numbers',
         },
     ];
     const present = () => features.filter((feature) => feature.stats());
@@ -60,7 +60,7 @@ export function featureTabs(page, queue) {
         figures && tiles(Object.entries(figures).map(([field, name]) => ({ name, text: count(stats()[field]) }))),
         order &&
             rows?.length === ROWS_MAX &&
-            h('p', { class: 'hint' }, `Only the ${count(ROWS_MAX)} with most ${order} are listed.`),
+            h('p', { class: 'hint' }, `Only the ${count(ROWS_MAX)} with the most ${order} are listed.`),
         list.view(rows),
     ];
 
@@ -72,22 +72,22 @@ export const featureWarnings = ({ missed_messages: missed, message_groups: group
     missed > 0 &&
         notice(
             'missed',
-            `Named consumers have missed ${plural(missed, 'message')} that retention deleted. Keep messages longer or consume faster.`,
+            `Named consumers have missed ${plural(missed, 'message')} that the retention limits deleted first. Raise the stream’s limits, or consume faster.`,
         ),
     groups?.stalled &&
         notice(
             'stalled_group',
-            `The queue is stalled: it can park no more messages.${groups.stalled_by === undefined ? '' : ` Group ${groups.stalled_by} has most of them.`}`,
+            `The queue has stalled, because it has reached its limit of parked messages (messages that wait for an earlier message of their group).${groups.stalled_by === undefined ? '' : ` Group ${groups.stalled_by} has the most parked messages.`}`,
         ),
     producers?.missing > 0 &&
         notice(
             'sequence_gap',
-            `${plural(producers.missing, 'sequence number is', 'sequence numbers are')} missing. The tab Producers lists them.`,
+            `${plural(producers.missing, 'sequence number is', 'sequence numbers are')} missing. See the Producers tab for details.`,
         ),
     producers?.refused > 0 &&
         notice(
             'refused',
-            `${plural(producers.refused, 'message of a producer was', 'messages of producers were')} refused: ${producers.refused_reason}.`,
+            `${plural(producers.refused, 'message from a producer was', 'messages from producers were')} refused: ${producers.refused_reason}.`,
         ),
 ];
 
@@ -133,9 +133,14 @@ const groupList = (page) =>
 const tenantList = (page) =>
     listOf(page, 'Tenants', 'tenant', [
         nameColumn('Tenant', 'tenant', (tenant) => [
-            tenant.at_max_unacked && tag('at its limit', 'warn', 'It has reached x-tenant-max-unacked'),
+            tenant.at_max_unacked &&
+                tag('at its limit', 'warn', 'The tenant has reached its limit of unacknowledged messages (x-tenant-max-unacked)'),
             tenant.shares_lane &&
-                tag('shared lane', '', 'Its backlog is an upper bound, and its rates include the other tenants of its lane'),
+                tag(
+                    'shared lane',
+                    '',
+                    'This tenant shares a lane (sub-queue) with other tenants, so its backlog is an upper bound and its rates include those tenants',
+                ),
         ]),
         countColumn('Ready', 'ready'),
         countColumn('Unacked', 'unacked', 'least'),
@@ -159,7 +164,7 @@ function producerList(page) {
     const forget = (name) =>
         confirm(
             `Forget producer ${name}?`,
-            'The queue then accepts all of its numbers again, including duplicates.',
+            'The queue will forget this producer’s sequence numbers, and will no longer detect duplicates of its earlier messages.',
             'Forget',
             () => remove(path('queues', page.vhost, page.name, 'producers', name)),
         ).then(page.reload);
@@ -169,9 +174,13 @@ function producerList(page) {
             'name',
             (producer) =>
                 producer.connections > 1 &&
-                tag('shared name', 'bad', 'Several connections use this name and may drop each other’s messages'),
+                tag(
+                    'shared name',
+                    'bad',
+                    'Several connections use this producer name, so their messages may be dropped as duplicates',
+                ),
         ),
-        { label: 'Highest', sort: 'highest', number: true, rank: 'least', cell: (producer) => producer.highest },
+        { label: 'Highest number', sort: 'highest', number: true, rank: 'least', cell: (producer) => producer.highest },
         countColumn('Received', 'received', 'less'),
         countColumn('Duplicates', 'duplicates', 'less'),
         {

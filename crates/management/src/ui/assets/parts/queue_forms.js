@@ -21,7 +21,7 @@ export const vhostField = () => ({
 const TYPE_HELP = {
     classic: 'Messages are stored on one node',
     quorum: 'Messages are replicated to several nodes',
-    stream: 'Messages are replicated and stay after they are consumed. Limit them with x-max-age or x-max-length-bytes.',
+    stream: 'Messages are replicated and kept after they are consumed. Limit retention with x-max-age or x-max-length-bytes.',
     default: 'Default queue type of the virtual host',
 };
 
@@ -61,7 +61,7 @@ export const declareQueue = () =>
                 name: 'autoDelete',
                 label: 'Auto-delete',
                 type: 'checkbox',
-                help: 'Deleted with its last consumer',
+                help: 'Deleted when its last consumer unsubscribes',
                 when: (values) => !isReplicated(values),
             },
             {
@@ -69,7 +69,7 @@ export const declareQueue = () =>
                 label: 'Arguments',
                 type: 'pairs',
                 known: ({ type }) => (type === 'stream' ? streamArguments() : queueArguments()),
-                help: 'Type x- for suggestions. You can change most arguments later, and a policy sets them for many queues.',
+                help: 'Type x- for suggestions. You can change most arguments later. To configure many queues at once, use a policy.',
             },
         ],
         async onSubmit(values) {
@@ -89,7 +89,7 @@ export const declareQueue = () =>
 export const alterQueue = ({ vhost, name, type, arguments: before }) =>
     openDialog({
         title: `Change the arguments of ${name}`,
-        text: 'The queue keeps its messages and consumers. Clients may declare it with the new arguments or the present ones.',
+        text: 'The queue keeps its messages and consumers. Clients can then declare the queue with either the new or the previous arguments.',
         submit: 'Preview',
         isWide: true,
         fields: [
@@ -100,7 +100,7 @@ export const alterQueue = ({ vhost, name, type, arguments: before }) =>
                 vhost,
                 value: fromObject(before),
                 known: alterableArguments(type),
-                help: 'Type x- for the arguments that can change.',
+                help: 'Type x- to see which arguments can be changed.',
             },
         ],
         async onSubmit(values) {
@@ -131,7 +131,11 @@ function effectsView({ changes, messages_expired: expired, messages_dropped: dro
         { class: 'form' },
         definitionList(changes.map((it) => [it.argument, h('span', {}, shown(it.old), ' → ', shown(it.new))])),
         expired !== null &&
-            h('p', {}, `At once: ${plural(expired, 'message')} expired, ${count(dropped)} dropped by a length limit.`),
+            h(
+                'p',
+                {},
+                `Immediate effect: ${plural(expired, 'message')} will expire, and ${count(dropped)} will be dropped by a length limit.`,
+            ),
         notes.map((note) => h('p', {}, note)),
         loss && h('p', { class: 'failure' }, loss),
     );
@@ -141,7 +145,7 @@ function effectsView({ changes, messages_expired: expired, messages_dropped: dro
 export const forgetPreviousArguments = ({ vhost, name }) =>
     confirm(
         `Stop accepting the previous arguments of ${name}?`,
-        'A client that still declares them will be refused with error 406.',
+        'Clients that still declare the queue with the previous arguments will get error 406 (PRECONDITION_FAILED).',
         'Stop accepting',
         () => patch(path('queues', vhost, name), { forget_previous: true }),
     );
@@ -160,7 +164,11 @@ const sumOf = (queues, field) => queues.reduce((sum, queue) => sum + (queue[fiel
 /** Purges queues after a confirmation; returns whether it was done. */
 export function purgeQueues(queues) {
     const text = [
-        h('p', {}, `This deletes ${plural(sumOf(queues, 'messages_ready'), 'ready message')}. Unacknowledged messages stay.`),
+        h(
+            'p',
+            {},
+            `This deletes ${plural(sumOf(queues, 'messages_ready'), 'ready message')}. Unacknowledged messages are not deleted.`,
+        ),
         listOf(queues),
     ];
     return confirm(`Purge ${names(queues)}?`, text, 'Purge', () =>

@@ -32,8 +32,8 @@ export const READY_COLUMN = {
     ...number('Ready', 'backlog'),
     cell(queue) {
         const title = isStream(queue)
-            ? 'A stream keeps its messages after they were read'
-            : 'The messages wait for their due time';
+            ? 'Not a backlog: a stream keeps its messages after they have been read'
+            : 'Not a backlog: the messages in a delay queue are waiting until they are due';
         return isStream(queue) || queue.delay_queue ? h('span', { class: 'zero', title }, '–') : figure(queue.backlog, known);
     },
 };
@@ -73,7 +73,12 @@ export function topQueues(page, attention) {
             'div',
             { class: 'columns', key: 'queues' },
             list('Busiest queues', (it) => Math.max(rateOf(it, 'publish'), rateOf(it, 'deliver_get')), rates, 'No traffic'),
-            list('Fullest queues', (it) => it.backlog, [READY_COLUMN, number('Consumers', 'consumers')], 'No messages wait'),
+            list(
+                'Longest queues',
+                (it) => it.backlog,
+                [READY_COLUMN, number('Consumers', 'consumers')],
+                'No messages are waiting',
+            ),
         );
 
     return { refresh, view };

@@ -25,7 +25,7 @@ export function queueTags(queue) {
         type !== 'classic' && tag(type, 'accent'),
         type === 'classic' && queue.members && tag('mirrored', 'accent'),
         queue.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
-        queue.auto_delete && tag('auto-delete', '', 'Deleted with its last consumer'),
+        queue.auto_delete && tag('auto-delete', '', 'Deleted when its last consumer unsubscribes'),
         queue.exclusive && tag('exclusive', '', 'Exclusive to one connection'),
         shared.queueSettings.map((setting) => argumentTag(setting, queue.arguments?.[setting.argument])),
         queue.policy && tag(`policy ${queue.policy}`, 'accent'),

@@ -15,7 +15,7 @@ const declare = ({ vhost, queue, kind }) => ({
 
 const bind = ({ vhost, source, destination, key }, type) => ({
     label: 'Add the binding',
-    text: `Messages to “${source}” with the key “${key}” will reach the ${type} “${destination}”.`,
+    text: `Messages published to “${source}” with the routing key “${key}” will reach the ${type} “${destination}”.`,
     run: () => post(path('bindings', vhost, 'e', source, type[0], destination), { routing_key: key }),
 });
 
@@ -38,12 +38,12 @@ const REMEDIES = {
     BindExchange: (step) => bind(step, 'exchange'),
     Pause: ({ vhost, queue }) => ({
         label: 'Pause the queue',
-        text: `“${queue}” still accepts messages, but delivers none until you resume it.`,
+        text: `The queue “${queue}” will still accept messages, but deliver none until you resume it.`,
         run: () => put(path('queues', vhost, queue, 'pause')),
     }),
     CloseConnection: ({ name }) => ({
         label: 'Close the connection',
-        text: `Closes ${name}. Its unacknowledged messages are delivered again, and its temporary queues end with it.`,
+        text: `Closes the connection ${name}. Its unacknowledged messages will be redelivered, and its temporary queues deleted.`,
         run: () => remove(path('connections', name)),
     }),
     Move: ({ vhost, queue, id, destination }) => ({
@@ -58,7 +58,7 @@ const REMEDIES = {
     }),
     Retry: (step) => ({
         label: 'Retry the messages',
-        text: 'They take the way that has failed again, and are kept if it still fails.',
+        text: 'The broker tries again to deliver the messages to their target. Messages that fail again are kept.',
         isJob: true,
         run: () => retry(step),
     }),
@@ -71,7 +71,7 @@ export function remedyButton(steps, page) {
     const { label, isJob } = remedies.at(-1);
     async function onSubmit() {
         for (const { run } of remedies) await run();
-        if (!isJob) done(`${label}: done`, 'The finding can take a moment to end.');
+        if (!isJob) done(`${label}: done`, 'The finding may take a moment to disappear.');
         page.reload();
     }
     const ask = () =>

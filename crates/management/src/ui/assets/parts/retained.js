@@ -44,15 +44,16 @@ export function retainedMessages(page, vhost) {
             if (await openDialog({ title: topic, text, submit: 'Delete…', isWide: true, isDanger: true, onSubmit: () => true }))
                 await drop(topic);
         } catch (problem) {
-            failed('Show retained message', problem);
+            failed('Loading the retained message', problem);
         }
     }
 
     async function drop(filter) {
-        const text = 'New subscribers no longer get them. Present subscribers are not told.';
+        const text = 'New subscribers will no longer receive these messages. Existing subscribers are not notified.';
         await confirm(`Delete the retained messages that match ${filter}?`, text, 'Delete', async () => {
             const { deleted, refused } = await remove(endpoint, { parameters: { filter } });
-            if (refused > 0) throw new Error(`${plural(refused, 'topic')} not deleted: you may not publish there.`);
+            if (refused > 0)
+                throw new Error(`${plural(refused, 'topic')} not deleted, because you have no permission to publish there.`);
             done(`${plural(deleted, 'retained message')} deleted`);
         });
         page.reload();
@@ -86,7 +87,7 @@ export function retainedMessages(page, vhost) {
         const field = h('input', {
             type: 'search',
             'aria-label': 'MQTT topic filter',
-            placeholder: 'Filter, as in sensors/#',
+            placeholder: 'Filter, such as sensors/#',
             on: { change: (event) => select(event.target.value || '#') },
         });
         const dropAll = button('Delete all matching', () => drop(shown.filter), {

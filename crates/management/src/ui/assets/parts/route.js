@@ -40,7 +40,7 @@ export function routeForm(page, endpoint) {
     const view = () =>
         card(
             'Where would a message go?',
-            { id: 'route', beside: h('span', { class: 'hint' }, 'Publishes nothing') },
+            { id: 'route', beside: h('span', { class: 'hint' }, 'Tests the routing without publishing a message') },
             h(
                 'div',
                 { class: 'body columns' },

@@ -20,7 +20,7 @@ const limitOf = (stream, key) => stream.effective_policy_definition?.[key] ?? st
 /** Describes the age and size that a stream reaches at its current publish rate and mean message size. */
 export function forecast(stream) {
     const messageRate = stream.message_stats?.publish_details?.rate;
-    if (!messageRate || !stream.messages || !stream.stream_bytes) return 'No messages arrive at the moment';
+    if (!messageRate || !stream.messages || !stream.stream_bytes) return 'No messages are arriving at the moment';
     const byteRate = (messageRate * stream.stream_bytes) / stream.messages;
     const age = limitOf(stream, 'max-age');
     const seconds = Math.min(
@@ -29,9 +29,9 @@ export function forecast(stream) {
     );
     const outcome =
         seconds === Infinity
-            ? `grows by ${bytes(byteRate * DAY_S)} a day until the disk is full`
+            ? `will grow by ${bytes(byteRate * DAY_S)} a day until the disk is full`
             : `will keep ${duration(seconds * 1000)} of messages in ${bytes(seconds * byteRate)}`;
-    return `At ${rate(messageRate)} it ${outcome}`;
+    return `At ${rate(messageRate)}, the stream ${outcome}`;
 }
 
 export function retentionCard(stream) {
@@ -54,7 +54,7 @@ export function offsetList(page, stream) {
     const set = (name) =>
         openDialog({
             title: name ? `Set the offset of ${name}` : 'Add an offset',
-            text: 'The consumer with this name continues there when it starts.',
+            text: 'The consumer with this name will resume from this offset when it next subscribes.',
             fields: [
                 { name: 'name', label: 'Consumer name', type: 'text', required: true, value: name, when: () => !name },
                 {
@@ -62,7 +62,7 @@ export function offsetList(page, stream) {
                     label: 'Offset',
                     type: 'text',
                     required: true,
-                    help: 'first, last, next, an offset, -100 for the last 100 messages, or an age such as 1h or 7D',
+                    help: 'Enter first, last, next, a numeric offset, -100 for the last 100 messages, or an age such as 1h or 7D',
                 },
             ],
             submit: 'Set',
@@ -72,7 +72,7 @@ export function offsetList(page, stream) {
     const drop = (name) =>
         confirm(
             `Delete the offset of ${name}?`,
-            'The consumer then starts at its argument x-stream-offset, or with the next new message.',
+            'The consumer will then start at the position in its x-stream-offset argument or, without that argument, with the next new message.',
             'Delete',
             () => remove(endpoint(name)),
         ).then(page.reload);
@@ -93,7 +93,11 @@ export function offsetList(page, stream) {
                 row.name,
                 ' ',
                 row.offset < stream().first_offset &&
-                    tag('misses messages', 'bad', 'Retention has deleted messages that it has not acknowledged'),
+                    tag(
+                        'missed messages',
+                        'bad',
+                        'The retention limits have deleted messages that this consumer had not acknowledged',
+                    ),
             ],
         },
         { label: 'Offset', sort: 'offset', number: true, cell: (row) => row.offset },

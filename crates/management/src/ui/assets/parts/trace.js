@@ -26,12 +26,23 @@ const EVENTS = {
     requeued: 'Requeued in',
     rejected: 'Rejected in',
     expired: 'Expired in',
-    dropped: 'Dropped by a limit of',
+    dropped: 'Dropped by a limit in',
     dead_lettered: 'Dead-lettered from',
 };
 
 const escaped = (name) => name.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
 const hoursOf = (page) => page.query.hours ?? '1';
+
+/** Clients can publish to the stream too, and a message that is not an entry must not hide the others. */
+function entriesIn(payload) {
+    try {
+        const entry = JSON.parse(payload);
+        const isKnown = entry.event === 'published' || (Object.hasOwn(EVENTS, entry.event) && typeof entry.queue === 'string');
+        return isKnown && Number.isFinite(entry.at_ms) ? [entry] : [];
+    } catch {
+        return [];
+    }
+}
 
 /** Returns `{ events, isPartial }` for the messages whose `property` is `id`. Without a trace, there are no events. */
 export async function findEvents(page, { vhost, property, id }, signal) {
@@ -41,7 +52,7 @@ export async function findEvents(page, { vhost, property, id }, signal) {
         const filter = { text: JSON.stringify(fields).slice(1, -1), since_ms: sinceMs };
         const found = await post(path('queues', vhost, STREAM, 'messages', 'search'), { filter, count: EVENTS_MAX }, { signal });
         isPartial ||= found.timed_out || found.messages.length === EVENTS_MAX;
-        return found.messages.map(({ payload }) => JSON.parse(payload));
+        return found.messages.flatMap(({ payload }) => entriesIn(payload));
     }
 
     try {
@@ -78,11 +89,17 @@ export function traceCard(page, { vhost, policies, found }) {
         h(
             'div',
             { class: 'bar', key: policy.name },
-            h('span', {}, `The policy ${policy.name} traces `, h('code', {}, policy.pattern)),
+            h(
+                'span',
+                {},
+                `The policy ${policy.name} traces `,
+                h('code', {}, policy.pattern),
+                ', unless another policy takes precedence',
+            ),
             may('policymaker') &&
                 button('Stop tracing', () => stop(page, policy), {
                     kind: 'small',
-                    'aria-label': `Stop tracing with ${policy.name}`,
+                    'aria-label': `Stop tracing with policy ${policy.name}`,
                 }),
         );
     return card(
@@ -104,10 +121,13 @@ function withoutEvents(policies, found) {
 }
 
 function eventView(vhost, { event, at_ms: atMs, queue, exchange, routing_key: key }, index, events) {
+    const origin = `to ${exchange || 'the default exchange'}${key ? ` with the routing key ${key}` : ''}`;
+    // Only a traced exchange records the event `published`. Without it, the first event of the queue names the origin.
+    const suffix = index === 0 && typeof exchange === 'string' ? `, published ${origin}` : '';
     const text =
         event === 'published'
-            ? `Published to ${exchange || 'the default exchange'}${key ? ` with the routing key ${key}` : ''}`
-            : [`${EVENTS[event]} `, h('a', { href: link(['queues', vhost, queue]) }, queue)];
+            ? `Published ${origin}`
+            : [`${EVENTS[event]} `, h('a', { href: link(['queues', vhost, queue]) }, queue), suffix];
     const time = index === 0 ? date(atMs) : `${duration(atMs - events[0].at_ms)} after the first event`;
     return h('li', {}, h('div', {}, text), h('div', { class: 'muted', title: date(atMs) }, time));
 }
@@ -119,17 +139,21 @@ async function start(page, vhost) {
         title: 'Trace a queue',
         text:
             `The broker will record the events of the queue's messages in the stream ${STREAM}. If the queue has a policy, ` +
-            'tracing is added to that policy, and so applies to all of its queues.',
+            'tracing is added to that policy, so every queue that uses the policy will be traced.',
         fields: [{ name: 'queue', label: 'Queue', type: 'text', required: true, vhost, suggest: () => 'queues' }],
         submit: 'Start tracing',
         async onSubmit({ queue }) {
-            const { policy: name, type } = await get(path('queues', vhost, queue));
+            const { policy: name, type } = await get(path('queues', vhost, queue)).catch((error) => {
+                throw error.status === 404 ? new Error(`there is no queue '${queue}' in vhost '${vhost}'`) : error;
+            });
             if (type === 'stream') throw new Error('streams cannot be traced');
             // Only one policy applies to a queue, so a second one would have no effect, or replace the queue's settings.
             const pattern = `^${escaped(queue)}$`;
-            const policy = name
-                ? await get(path('policies', vhost, name))
-                : { vhost, name: `trace-${queue}`, pattern, 'apply-to': 'queues', priority: -1, definition: {} };
+            const policies = await get(path('policies', vhost));
+            const named = (wanted) => policies.find((policy) => policy.name === wanted);
+            let unused = `trace-${queue}`;
+            for (let number = 2; named(unused); number++) unused = `trace-${queue}-${number}`;
+            const policy = named(name) ?? { vhost, name: unused, pattern, 'apply-to': 'queues', priority: -1, definition: {} };
             await save({ ...policy, definition: { ...policy.definition, trace: true } });
         },
     });
@@ -139,11 +163,16 @@ async function start(page, vhost) {
 }
 
 async function stop(page, { vhost, name }) {
-    const isDone = await confirm(`Stop tracing with ${name}?`, 'The recorded events are kept.', 'Stop tracing', async () => {
-        const policy = await get(path('policies', vhost, name));
-        delete policy.definition.trace;
-        await (Object.keys(policy.definition).length > 0 ? save(policy) : remove(path('policies', vhost, name)));
-    });
+    const isDone = await confirm(
+        `Stop tracing with policy ${name}?`,
+        'The recorded events are kept.',
+        'Stop tracing',
+        async () => {
+            const policy = await get(path('policies', vhost, name));
+            delete policy.definition.trace;
+            await (Object.keys(policy.definition).length > 0 ? save(policy) : remove(path('policies', vhost, name)));
+        },
+    );
     if (!isDone) return;
     done('Tracing stopped');
     page.reload();

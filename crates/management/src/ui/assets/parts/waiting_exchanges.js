@@ -60,7 +60,11 @@ export function waitingExchanges(page, { title, help, tab, accepts, weight, colu
 
     const view = () => [
         heading(title),
-        isPartial && notice('partial', `Only ${COUNTED_MAX} exchanges are counted. Filter by name for the others.`),
+        isPartial &&
+            notice(
+                'partial',
+                `Message counts are shown for only ${COUNTED_MAX} exchanges. Filter by name to see the counts of others.`,
+            ),
         h('div', { class: 'stack' }, h('p', { class: 'hint' }, help), list.view(rows)),
     ];
 

@@ -138,7 +138,7 @@ impl PendingWill {
             return false;
         }
         let (reason, is_dropped) = if is_replaced {
-            ("its client has connected again while this node could not be reached".to_owned(), true)
+            ("its client reconnected while this node could not be reached".to_owned(), true)
         } else if !is_up_to_date {
             ("this node has no contact with a majority, and the will can wait no longer".to_owned(), true)
         } else {

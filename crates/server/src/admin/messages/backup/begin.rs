@@ -172,7 +172,7 @@ impl Attempt<'_> {
             if unfinished == Some(Unfinished::Commit) {
                 return Err(unavailable(
                     &queue,
-                    "one of its transactions waits for a queue that is not available",
+                    "one of its transactions is waiting for an unavailable queue",
                 ));
             }
             let source = source_of(&self.admin.shared.config, &queue);

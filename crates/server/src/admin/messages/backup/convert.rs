@@ -90,8 +90,9 @@ pub(crate) fn prepare_restore(
     let (mut next_offset, mut batch_bytes, mut left_out) = (None, 0, LeftOut::default());
     let frame_max = shared.live_config.load().limits.frame_max_bytes;
     for saved in SavedMessage::decode_all(messages) {
-        let mut saved =
-            saved.filter(|saved| belongs_in(saved, queue)).ok_or("the body is no block of a backup")?;
+        let mut saved = saved
+            .filter(|saved| belongs_in(saved, queue))
+            .ok_or("the request body is not a valid backup block")?;
         if let Err(reason) = check(&saved, queue, shared.config.limits.message_bytes_max, frame_max) {
             left_out.count += 1;
             left_out.reason.get_or_insert(reason);

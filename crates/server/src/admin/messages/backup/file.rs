@@ -130,13 +130,13 @@ impl<R: Read> FileReader<R> {
     pub fn begin(input: R) -> Result<(Self, Contents), String> {
         let mut reader = Self { input, checksum: 0, position: 0, block_position: 0, counts: Vec::new() };
         if reader.read_array()? != *MAGIC {
-            return Err("it is no backup of Warren, or is damaged at byte 0".to_owned());
+            return Err("it is not a Warren backup, or is damaged at byte 0".to_owned());
         }
         let version = u32::from_le_bytes(reader.read_array()?);
         if version != VERSION {
             return Err(format!(
-                "it has the format version {version} at byte {}, but this release knows only {VERSION}: use a newer \
-                 release, or the file is damaged",
+                "it has the format version {version} at byte {}, but this release reads only version \
+                 {VERSION}: the file needs a newer release, or is damaged",
                 MAGIC.len()
             ));
         }
@@ -171,7 +171,7 @@ impl<R: Read> FileReader<R> {
             }
             (END, _, json) => {
                 if self.parse::<Vec<u64>>(&json)? != self.counts {
-                    return Err(self.damaged("the end mark has other counts than the blocks"));
+                    return Err(self.damaged("the message counts in the end mark do not match the blocks"));
                 }
                 match self.input.read(&mut [0]) {
                     Ok(0) => Ok(None),
@@ -218,7 +218,9 @@ impl<R: Read> FileReader<R> {
         let mut filled = 0;
         while filled < bytes.len() {
             match self.input.read(&mut bytes[filled..]) {
-                Ok(0) => return Err(format!("it is cut off at byte {}, before its end mark", self.position)),
+                Ok(0) => {
+                    return Err(format!("it is truncated at byte {}, before its end mark", self.position));
+                }
                 Ok(length) => (filled, self.position) = (filled + length, self.position + length as u64),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(self.unreadable(&error)),
@@ -258,7 +260,7 @@ mod tests {
         assert_eq!(read_all(FILE), Ok(()));
         for at in 0..FILE.len() {
             let reason = read_all(&FILE[..at]).unwrap_err();
-            assert!(reason.contains(&format!("cut off at byte {at},")), "{reason}");
+            assert!(reason.contains(&format!("truncated at byte {at},")), "{reason}");
             let mut damaged = FILE.to_vec();
             damaged[at] ^= 1 << (at % 8);
             let reason = read_all(&damaged).unwrap_err();

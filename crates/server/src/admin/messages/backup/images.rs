@@ -83,7 +83,7 @@ pub(super) async fn read_page(admin: &Admin, request: ReadPage) -> Result<Page, 
     let queue =
         lock(&admin.backups.0).find(&shared.config, position.backup)?.queues.get(&position.queue).cloned();
     let queue = queue.filter(|queue| queue.has_name(&name));
-    let queue = queue.ok_or_else(|| Failed(format!("the backup has no image of {name}")))?;
+    let queue = queue.ok_or_else(|| Failed(format!("the backup has no snapshot of {name}")))?;
     queue.read(&shared.config, &shared.clock, &shared.shutdown, position, start, bytes_max).await
 }
 
@@ -99,7 +99,7 @@ impl State {
     fn hold(&mut self, shared: &Shared, id: BackupId, stage: Held) -> Result<(), BackupError> {
         if self.holder != Some(id) {
             return Err(Unavailable(format!(
-                "node '{}' did not get the next step in time",
+                "node '{}' timed out waiting for the next step of the backup",
                 shared.config.node.name
             )));
         }
@@ -117,13 +117,13 @@ impl State {
         let node = &config.node.name;
         match self.backups.get_mut(&id) {
             Some(backup) if backup.has_lacked_room => Err(Failed(format!(
-                "the disk of node '{node}' was filling up, and a backup keeps the space of consumed messages: let it run \
-                 faster, or add disk space"
+                "the disk of node '{node}' was filling up, and a running backup prevents the space of \
+                 consumed messages from being freed: speed up the backup, or add disk space"
             ))),
             Some(backup) => Ok(backup),
             None => Err(Lost(format!(
-                "node '{node}' no longer has this backup: it has restarted, the backup has stalled for {} s, or more \
-                 than {BACKUPS_MAX} run at once",
+                "node '{node}' no longer has this backup: the node has restarted, the backup has stalled \
+                 for {} s, or more than {BACKUPS_MAX} backups were running at once",
                 IDLE_TIMEOUT.as_secs()
             ))),
         }
@@ -183,7 +183,7 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
         let is_late = state.holder == Some(id) && started.elapsed() >= BARRIER_TIMEOUT;
         let Some(backup) = state.backups.get_mut(&id) else { return };
         if is_late || backup.used_at.elapsed() >= IDLE_TIMEOUT || shared.shutdown.has_begun() {
-            tracing::info!(backup = id, "giving up a backup that has not continued in time");
+            tracing::info!(backup = id, "aborting a backup that has timed out");
             return state.end(shared, id);
         }
         // A backup may be the way out of an alarm, but a stalled one would prolong it.
@@ -194,7 +194,7 @@ async fn watch(admin: Arc<Admin>, id: BackupId) {
         {
             tracing::warn!(
                 backup = id,
-                "giving up a backup to free disk space: let it run faster, or add disk space"
+                "aborting a backup to free disk space: speed up the backup, or add disk space"
             );
             (backup.queues, backup.has_lacked_room) = (BTreeMap::new(), true);
         }

@@ -39,8 +39,9 @@ const REPLACED_BYTES_MAX: u64 = 256 << 20;
 const RETURN_MS: u64 = 60_000;
 /// Keeps the alarm on if only declarations or settlements were lost.
 const NOTE: &str = "diverged.txt";
-const NOTE_TEXT: &str = "Other nodes had lost entries that this node knew to be committed. See \"Older copies of a disk\" in \
-                         the guide to clusters. The alarm ends when this folder is empty.\n";
+const NOTE_TEXT: &str = "Other nodes had lost entries that this node knew to be committed. See \"Older \
+                         copies of a disk\" in the cluster guide. The alarm ends when this folder is \
+                         empty.\n";
 /// The extensions of a file while it is written, and afterwards.
 const DRAFT: &str = "draft";
 const COMPLETE: &str = "backup";
@@ -97,8 +98,9 @@ async fn save_rescues(shared: &Shared, cluster: &Cluster) {
                         tracing::warn!(
                             messages,
                             path = %path.display(),
-                            "kept messages that the new leader lacks; that is normal after a failover, for messages \
-                             without a confirm. Restore the file only if a volume was reset to a snapshot"
+                            "saved messages that the new leader lacks to a file; this is normal for \
+                             unconfirmed messages after a failover. Restore the file only if a volume was \
+                             reset to a snapshot"
                         );
                     }
                     on_saved.0();
@@ -151,7 +153,8 @@ async fn save(shared: &Shared, path: &Path, sources: Vec<Source>) -> Option<u64>
             Ok(messages) => return Some(messages),
             // A node must be able to start on a full disk, so this failure does not stop it.
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "a replica waits until this file can be written: free disk space");
+                tracing::warn!(path = %path.display(), %error, "cannot write the file for rescued messages, \
+                     and the replica is blocked until it can: free up disk space");
             }
         }
         let draft = path.with_extension(DRAFT);
@@ -326,7 +329,7 @@ fn delete_old(files: &[PathBuf], now_ms: u64) -> io::Result<()> {
     for (path, at_ms) in files.iter().rev().filter_map(|path| Some((path, time_of(path)?))) {
         if newer_bytes >= REPLACED_BYTES_MAX || now_ms.saturating_sub(at_ms) > REPLACED_AGE_MS_MAX {
             fs::remove_file(path)?;
-            tracing::info!(path = %path.display(), "deleted the oldest messages that a leader had replaced");
+            tracing::info!(path = %path.display(), "deleted an old file of messages saved after a failover");
         } else {
             newer_bytes += fs::metadata(path)?.len();
         }

@@ -128,13 +128,15 @@ impl Backups {
             // That includes the rescued messages of a stream, which have no offsets.
             return Ok(None);
         } else if entry.settings.is_stream() != source.is_stream {
-            "exists with another type: delete it"
+            "exists with a different queue type: delete it"
         } else if !self.has_messages(name, &entry).await? {
             return Ok(None);
         } else if name.source == MessageSource::Retained {
-            "some topics have a message: use --append to restore the other topics, or first run `warren retained delete`"
+            "some topics already have a retained message: use --append to restore the other topics, or \
+             first run `warren retained delete`"
         } else if source.is_stream {
-            "has messages, but a stream must be new to get its offsets back: delete it, or leave it out with --queues"
+            "has messages, but offsets can only be restored into a new stream: delete it, or leave it out \
+             with --queues"
         } else {
             "is not empty: use --append to add the messages of the backup, or leave it out with --queues"
         };
@@ -193,7 +195,7 @@ impl Backups {
         let checked = self.0.control.check_messages(&name.vhost, name.place());
         checked.map_err(|_| {
             ControlError::Refused(format!(
-                "this user may not read {name}: set its permissions, or leave that out with --vhost or --queues"
+                "this user may not read {name}: set its permissions, or exclude it with --vhost or --queues"
             ))
         })
     }
@@ -213,7 +215,7 @@ impl Backups {
         if self.0.shared.is_up_to_date(self.0.shared.clock.now_ms()) {
             return Ok(());
         }
-        Err(ControlError::Unavailable("this node has no contact with a majority of its cluster".to_owned()))
+        Err(ControlError::Unavailable("this node cannot reach a majority of its cluster".to_owned()))
     }
 
     async fn has_messages(&self, name: &QueueName, entry: &QueueEntry) -> Result<bool, ControlError> {

@@ -157,9 +157,9 @@ impl VhostSearchResult {
         self.timed_out |= found.timed_out;
         self.messages.extend(found.messages.into_iter().map(|message| (Arc::clone(&queue), message)));
         let reason = if found.timed_out {
-            "the time for the search is over"
+            "the search reached its time limit"
         } else if found.next.is_some() {
-            "the result is full"
+            "the result reached its size limit"
         } else if queue.awaits_older_messages() {
             "older messages are still being migrated to this queue"
         } else {

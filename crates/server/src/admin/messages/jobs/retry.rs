@@ -182,7 +182,7 @@ impl<'a> Retries<'a> {
         let failure = if description.is_uncommitted {
             "a half message was never committed: move or delete it"
         } else if description.due_at_ms.is_some_and(|due_at_ms| due_at_ms > self.shared.clock.now_ms()) {
-            "the delay of a message has not ended: retry it later, or move it"
+            "a delayed message is not due yet: retry it later, or move it"
         } else if self.spec.action == JobAction::AutomaticRetry
             && matches!(description.reason, Reason::TooManyCopies | Reason::InvalidHeaders)
         {
