@@ -128,5 +128,5 @@ fn definitions_are_imported_when_the_majority_starts_late() {
     nodes.start_node(1);
     nodes.await_log(0, "definitions imported");
     let log = nodes.log_of(0);
-    assert!(log.contains("imported: 1,"), "{log}");
+    assert!(log.contains(r#""imported":1,"#), "{log}");
 }
