@@ -22,7 +22,7 @@ impl Model {
     /// Whether the queue that a line of the log names may have got a message after the end of its last consumer, and has
     /// dead-lettered it by itself. With an immediate deletion, that message would have been unroutable.
     ///
-    /// docs/reference/differences.md: "only after the dead letters that were pending when the deletion was triggered"
+    /// docs/reference/differences.md: "Warren postpones the deletion until these dead letters have been stored"
     pub(super) fn may_have_late_dead_letters(&self, line: &str) -> bool {
         let is_named = |queue: &QueueId| line.contains(&format!("\"{}\"", Place::Queue(*queue).name()));
         let Some(queue) = (0..self.setup.queues.len()).find(is_named) else { return false };

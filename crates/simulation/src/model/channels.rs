@@ -136,7 +136,7 @@ impl Model {
 
     /// Whether a queue may have lost contact with a channel in a span. The failure of a leader is no reason for that.
     ///
-    /// docs/guides/clusters.md: "Consumers of other nodes keep their unacknowledged messages."
+    /// docs/guides/clusters.md: "Consumers that are connected to other nodes keep their unacknowledged messages."
     /// docs/guides/clusters.md: "Its unacknowledged messages are delivered again, marked as redelivered."
     pub(super) fn may_lose_contact(&self, channel: ChannelId, queue: QueueId, from: Time, to: Time) -> bool {
         let (Channel { spec, opened, .. }, faults) = (&self.channels[channel], &self.history.faults);

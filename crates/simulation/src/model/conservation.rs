@@ -334,7 +334,7 @@ impl Model {
 
     /// Returns the messages as whose duplicate a queue may have dropped this one.
     ///
-    /// docs/reference/ways-into-a-queue.md: "has stored the original at least as durably"
+    /// docs/reference/ways-into-a-queue.md: "only if the first copy is stored at least as safely"
     fn twins(&self, id: MessageId, queue: QueueId) -> impl Iterator<Item = MessageId> {
         let (this, spec) = (&self.messages[id].spec, &self.setup.queues[queue]);
         let is_checked = this.identity.is_some() && spec.drops_duplicates();

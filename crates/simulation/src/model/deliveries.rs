@@ -196,7 +196,7 @@ impl Model {
         self.check_repeated_death(delivery, queue)
     }
 
-    /// docs/guides/clusters.md: "duplicate is marked as redelivered, and so is a message that a former leader sends late"
+    /// docs/guides/clusters.md: "from a leader that has just been replaced gets this mark even if it is the only copy."
     fn check_repeated_death(&mut self, delivery: &Delivery, source: QueueId) -> Verdict {
         let deaths = delivery.props.deaths();
         // Otherwise the source may have had the message twice.
@@ -231,7 +231,7 @@ impl Model {
         self.setup.limits.is_sync_relaxed && self.history.faults.any(Harm::End, 0, now())
     }
 
-    /// docs/guides/streams.md: "An offset never refers to another message, not even after a crash."
+    /// docs/guides/streams.md: "The broker does not reuse an offset for a different message, not even after a crash."
     fn check_offset(&mut self, delivery: &Delivery, queue: QueueId, is_single: bool) -> Verdict {
         let offset = delivery.number_in("x-stream-offset").ok_or("it has no offset")?;
         let first = self.messages[delivery.id].copies.get(&delivery.place).and_then(|copy| copy.offset);

@@ -301,7 +301,7 @@ impl Model {
     /// docs/internals/testing.md: "a stalled disk, and a `STATE` file that is missing after a crash of a new log, may be logged"
     pub(crate) fn logged(&mut self, node: NodeId, line: &str, has_bad_disk: bool) {
         let is_error = line.starts_with("ERROR") && !line.contains("disk stalled");
-        // docs/reference/differences.md: "only after the dead letters that were pending when the deletion was triggered"
+        // docs/reference/differences.md: "Warren postpones the deletion until these dead letters have been stored"
         // In a cluster, further messages can become dead letters while the request for the deletion is in flight.
         let may_race = self.setup.nodes > 1 || self.history.has_requested_deletion();
         let is_expected = line.contains("queue deleted before")
@@ -318,7 +318,7 @@ impl Model {
 
     /// Takes the groups without a leader before and after the cluster has forgotten a node.
     ///
-    /// docs/guides/clusters.md: "Warren does not replace or forget a node while a group has no leader"
+    /// docs/guides/clusters.md: "Warren does not replace or forget a node while a Raft group has no leader"
     pub(crate) fn check_forgotten_node(&mut self, before: &[u64], after: &[u64]) {
         let group = before.iter().find(|group| after.contains(group));
         self.require(Rule::ForgettingNeedsLeaders, group.is_none(), || {

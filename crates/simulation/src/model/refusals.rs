@@ -107,12 +107,12 @@ impl Model {
             {
                 true
             }
-            // docs/guides/clusters.md: "or the channel's node reached a new leader too late"
+            // docs/guides/clusters.md: "after a failover if the worker's node is slow to contact the new leader"
             (406, Some(_), Some(_)) if text.contains("too late") => {
                 Excuse::FaultOfAnyNode.covers(self.history.faults.any(Harm::Refusals, since, now()))
             }
             (406, Some(_), None) if text.contains("cannot commit") => self.may_refuse_commits(channel),
-            // docs/guides/clusters.md: "waits 5 s for these messages to leave, and then fails with 406."
+            // docs/guides/clusters.md: "waits 5 s for these messages to leave, and fails with 406 if they do not."
             (406, ..) if !text.contains("free disk space") && !text.contains("holds committed messages") => {
                 false
             }
@@ -124,7 +124,7 @@ impl Model {
         }
     }
 
-    /// docs/guides/clusters.md: "A commit is refused with 406 if it settles a message that was returned to its queue"
+    /// docs/guides/clusters.md: "fails with error 406 if it acknowledges or rejects a message that its queue has taken back"
     fn may_be_returned(&self, commit: CommitId, queue: QueueId) -> bool {
         self.commits[commit].settlements.iter().filter(|it| it.1 == Place::Queue(queue)).any(
             |(id, place, _)| {
@@ -165,7 +165,7 @@ impl Model {
         let (queues, opened) = (&self.setup.queues, self.channels[channel].opened);
         let may_refuse =
             |it| self.may_refuse(it) || self.may_migrate(it, opened) || !self.has_existed_since(it, opened);
-        // docs/guides/clusters.md: "deduplicating queues that belong to more than one participant"
+        // docs/guides/clusters.md: "Warren refuses that commit unless both queues happen to be stored together"
         let has_two_places = queues.iter().filter(|spec| spec.drops_duplicates()).count() > 1;
         queues.iter().any(QueueSpec::has_named_consumers)
             || (0..queues.len()).any(may_refuse)

@@ -77,7 +77,7 @@ impl Model {
     /// However many jobs try to move a message, a target gets one copy without the flag `redelivered`. This is checked where
     /// the moves from one queue are its only way, and that queue has it once.
     ///
-    /// docs/guides/undeliverable-messages.md: "no later attempt gives the other queues a second copy"
+    /// docs/guides/undeliverable-messages.md: "A retry therefore sends nothing to the other two queues."
     pub(super) fn check_moved_once(&self, delivery: &Delivery, queue: QueueId) -> Verdict {
         let message = &self.messages[delivery.id];
         let is_repeated = message.copies.get(&delivery.place).is_some_and(|copy| copy.was_unmarked);
@@ -108,7 +108,7 @@ impl Model {
         let is_checked = |message: &super::Message| {
             let waits =
                 matches!(message.spec.to, Target::Exchange(Exchange::Delayed | Exchange::Transactional));
-            // docs/reference/ways-into-a-queue.md: "in the same transaction that acknowledges or rejects its first copy"
+            // docs/reference/ways-into-a-queue.md: "rejects a message, and republishes it in the same transaction"
             let settles =
                 |first| self.commits.iter().any(|it| it.first == Some(first) && !it.settlements.is_empty());
             !waits

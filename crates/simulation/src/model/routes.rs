@@ -135,7 +135,7 @@ impl Model {
         self.check(reason != "cycle" || self.is_on_cycle(source), || {
             format!("q{source} reports a cycle, but is on none")
         });
-        // docs/guides/undeliverable-messages.md: "source is the intended destination queue"
+        // docs/guides/undeliverable-messages.md: "pass the name of the queue that they should have reached"
         let may_lack_target = self.setup.queues[source].dead_letter_target().is_some()
             || !self.history.is_certain(Fact::Exists(source), 0, Time::MAX)
             || self.is_migrated(source)

@@ -47,7 +47,7 @@ impl Model {
 
     /// No acknowledged message has returned after a commit that has taken effect, and no other commit has acknowledged it.
     ///
-    /// docs/guides/clusters.md: "So each job gives exactly one result, whichever node fails."
+    /// docs/guides/clusters.md: "Each job's results are therefore committed exactly once, whichever node fails."
     pub(super) fn check_committed_acks(&mut self) {
         let has_effect = |commit: &&Commit| {
             let is_seen =
@@ -118,7 +118,7 @@ impl Model {
 
     /// Returns the acknowledged messages that would be delivered again without the commit, and whether they were.
     ///
-    /// docs/guides/clusters.md: "A commit can settle jobs of several participants"
+    /// docs/guides/clusters.md: "and acknowledge messages from queues on several nodes"
     fn checked_acks<'m>(&'m self, commit: &'m Commit) -> impl Iterator<Item = (MessageId, Place, bool)> + 'm {
         let is_atomic = !self.setup.limits.is_sync_relaxed;
         let acks = commit.settlements.iter().filter(move |(.., how)| is_atomic && *how == Settlement::Ack);
