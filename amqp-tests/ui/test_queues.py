@@ -42,7 +42,7 @@ def test_arguments_are_changed_after_a_preview(screen, api, queue):
     screen.click("Change arguments")
     screen.pair("Add an argument", "x-max-length", "0")
     screen.click("Preview")
-    screen.wait_for("This change discards 1 message at once")
+    screen.wait_for("This change discards 1 message immediately")
     screen.click("Change and accept the loss")
     screen.closed()
     screen.wait_for("Previous arguments (still accepted)")
