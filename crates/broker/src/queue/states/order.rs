@@ -189,12 +189,15 @@ impl MessageStates {
         (0..self.store.lanes().count()).filter_map(|lane| self.next_ttl_expiry_of(lane, ttl_ms)).min()
     }
 
-    /// Returns `None` while the chunk is loading, because the message cannot be processed before.
+    /// Returns `None` while the oldest message is being loaded, because it cannot be processed before. A message that stayed
+    /// in memory must expire even while the rest of its chunk is loading, or a consumer would get it after its TTL.
     fn next_ttl_expiry_of(&mut self, lane: usize, ttl_ms: u64) -> Option<(u64, u64)> {
         let (at, seq) = self.oldest_ready_of(lane)?;
-        let segment = self.store.get(at).filter(|segment| !segment.is_loading())?;
+        let segment = self.store.get(at)?;
         let enqueued_ms = if segment.has_in_memory(seq) {
             segment.message(seq)?.enqueued_ms
+        } else if segment.is_loading() {
+            return None;
         } else {
             segment.first_enqueued_ms()
         };
