@@ -353,7 +353,9 @@ impl Model {
     fn is_as_safe(&self, twin: MessageId, id: MessageId, queue: QueueId) -> bool {
         let spec = &self.setup.queues[queue];
         // docs/guides/producer-sequences.md: "stores all messages as persistent"
-        let stores_all = spec.has(Feature::Sequences) || self.may_be_replicated(queue);
+        let stores_all = spec.has(Feature::Sequences)
+            || self.may_be_replicated(queue)
+            || self.history.may_be_recreated_with_replicas(queue);
         // A replicated queue makes its messages persistent, and they stay so as dead letters.
         let is_source = |source: &QueueId| {
             self.may_be_replicated(*source) && self.dead_letter_queue(twin, *source) == Some(queue)

@@ -301,6 +301,14 @@ impl History {
         })
     }
 
+    /// Whether the queue may have been deleted, and declared again under a policy that asks for replicas. It is then
+    /// replicated from the start, even if it could not have been migrated.
+    pub(super) fn may_be_recreated_with_replicas(&self, queue: QueueId) -> bool {
+        let deletes =
+            |change: &Change| matches!(change.fact, Fact::Exists(of) if of == queue) && !change.is_true;
+        self.changes.iter().any(deletes) && self.may_have_got_replicas(queue, 0)
+    }
+
     /// Whether a client has asked to delete any queue, and that may be happening now.
     pub(super) fn has_requested_deletion(&self) -> bool {
         self.changes.iter().any(|change| {
