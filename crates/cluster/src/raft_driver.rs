@@ -84,6 +84,10 @@ impl RaftDriver {
         self.tick_ms
     }
 
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
+        self.cluster.state.node_name(node)
+    }
+
     pub(crate) fn receive(&mut self, from: NodeId, messages: &[Bytes], now_ms: u64) {
         for message in messages {
             if self.group.step(from, message, now_ms).is_err() {
@@ -260,6 +264,7 @@ impl RaftDriver {
         match control {
             GroupControl::TransferLeadership(to) => {
                 if let Err(reason) = group.transfer_leadership(to) {
+                    let to = self.cluster.state.node_name(to);
                     tracing::info!(group = number, to, ?reason, "leadership transfer rejected");
                 }
             }

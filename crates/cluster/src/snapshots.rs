@@ -136,7 +136,7 @@ impl<T: Default> SnapshotTransfers<T> {
                 SnapshotPiece::End { group, id }
             }
             Piece::Failed(reason) => {
-                tracing::error!(group, to, reason, "cannot read snapshot");
+                tracing::error!(group, to = raft.node_name(to), reason, "cannot read snapshot");
                 self.outgoing.remove(&to);
                 raft.group.snapshot_failed(to);
                 SnapshotPiece::Failed { group, id }

@@ -110,6 +110,7 @@ impl ProposalSender {
         }
         for (from, number, entries) in std::mem::take(&mut self.forwarded) {
             if !are_from(from, &entries) {
+                let from = self.cluster.state.node_name(from);
                 tracing::warn!(from, "ignoring proposals that are malformed or from another node");
                 continue;
             }

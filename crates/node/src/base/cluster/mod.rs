@@ -62,8 +62,7 @@ pub struct GroupNodes {
 
 /// Returns a node's name for display. `cluster` is `None` for a single node.
 pub(crate) fn node_name(config: &Config, cluster: Option<&ClusterState>, node: NodeId) -> String {
-    let Some(cluster) = cluster else { return config.node.name.clone() };
-    cluster.members().name(node).map_or_else(|| node.to_string(), str::to_owned)
+    cluster.map_or_else(|| config.node.name.clone(), |cluster| cluster.node_name(node))
 }
 
 #[derive(Debug)]
@@ -253,6 +252,11 @@ impl ClusterState {
     /// Returns the members of the cluster, as far as this node knows.
     pub fn members(&self) -> Arc<ClusterMembers> {
         self.members.load_full()
+    }
+
+    /// Returns a node's name for display, or its number if it is not a known member.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.members().name(node).map_or_else(|| node.to_string(), str::to_owned)
     }
 
     /// Only the metadata task may call this.
