@@ -121,6 +121,9 @@ fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_ou
             store(conn, &queue, &queue);
         }
     };
+    // The first node may be killed before it records that a lost message is committed. The group's leader can then replace
+    // that message, which is saved in a file of its own. With an older message, each replica still has something to rescue.
+    fill(&connect(&nodes, 0), "old");
     let lost = |conn: &Conn| {
         fill(conn, "lost");
         conn.channel(1).queue_declare("local").durable().ok();
@@ -134,6 +137,8 @@ fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_ou
         let transfer = || nodes.command(1, &["transfer", &group.to_string(), "node1"]).err();
         eventually("a refused transfer", || transfer().filter(|it| it.contains("is not in sync")));
     }
+    let replaced_files = || std::fs::read_dir(nodes.data_dir(0).join("replaced")).map_or(0, Iterator::count);
+    eventually("the move of replaced messages to `rescued`", || (replaced_files() == 0).then_some(()));
     let conn = connect(&nodes, 1);
     queues("new").for_each(|queue| store(&conn, &queue, &queue));
     (1..3).for_each(|index| nodes.kill(index));
@@ -147,7 +152,7 @@ fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_ou
     let conn = connect(&nodes, 1);
     let ch = conn.channel(1);
     // A message can be both in the replaced entries of a group and in its rescued replica.
-    for queue in queues("lost").chain(queues("new")).chain(["local".to_owned()]) {
+    for queue in ["old", "lost", "new"].into_iter().flat_map(queues).chain(["local".to_owned()]) {
         assert_eq!(BTreeSet::from_iter(ch.pull_all(&queue)), BTreeSet::from([queue]));
     }
 }
