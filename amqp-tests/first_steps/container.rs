@@ -155,6 +155,22 @@ fn an_unknown_setting_prevents_the_start_until_it_is_waived() {
 }
 
 #[test]
+fn settings_that_warren_cannot_see_prevent_the_start() {
+    let mut container = Container::new();
+    container.set("RABBITMQ_SERVER_ERL_ARGS", "+S 1:1 -config /etc/shovels");
+    container.put("etc/rabbitmq/rabbitmq-env.conf", "ulimit -n 65536\n. /etc/more.sh\n");
+    container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_top, acme_interceptor].\n");
+    let mut waived = Vec::new();
+    for key in ["-config", "rabbitmq-env.conf", "acme_interceptor"] {
+        waived.push(key);
+        let (error, keys) = (container.refusal(), waived.join(","));
+        assert!(error.contains(&format!("WARREN_IGNORE_RABBITMQ_SETTINGS={keys} ")), "{error}");
+        container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", &keys);
+    }
+    container.start();
+}
+
+#[test]
 fn the_tools_answer_puppet_and_scripts_that_read_json() {
     let mut container = Container::new();
     container.start();

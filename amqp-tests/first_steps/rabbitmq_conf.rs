@@ -76,6 +76,11 @@ fn each_key_is_translated_with_the_meaning_that_it_has_in_rabbitmq() {
             "log.console.level = warning\ndefault_queue_type = quorum",
             "logging.filter = 'warn'\nnode.default_queue_type = 'quorum'",
         ),
+        ("log.exchange = true", "logging.exchange = 'info'"),
+        (
+            "[{rabbit, [{log, [{exchange, [{enabled, true}, {level, error}]}]}]}].",
+            "logging.exchange = 'error'",
+        ),
     ];
     for (conf, expected) in cases {
         let toml = translate(conf).expect_success().out;
@@ -102,7 +107,8 @@ fn the_configuration_of_the_kubernetes_operator_is_accepted_for_one_node() {
             "queue_master_locator = min-masters\ndisk_free_limit.absolute = 2GB\ncluster_partition_handling = pause_minority\n\
              cluster_formation.peer_discovery_backend = rabbit_peer_discovery_k8s\ncluster_formation.k8s.host = kubernetes.default\n\
              cluster_formation.target_cluster_size_hint = {nodes}\ncluster_name = shop\nauth_mechanisms.1 = PLAIN\n\
-             total_memory_available_override_value = 1717986919\nlog.file = false\nmqtt.tcp_listen_options.backlog = 4096"
+             total_memory_available_override_value = 1717986919\nlog.file = false\n\
+             quorum_queue.initial_cluster_size = 3\nmqtt.durable_queue_type = quorum\nmqtt.tcp_listen_options.backlog = 4096"
         )
     };
     assert!(translate(&conf(1)).expect_success().out.contains(r#"cluster_name = "shop""#));
@@ -117,6 +123,12 @@ fn errors_name_the_key_of_rabbitmq_and_its_line() {
         ("loopback_users.guest = no", ["loopback_users.guest (", "true or false"]),
         ("default_pass = $(WARREN_TEST_NOT_SET)", ["default_pass (", "WARREN_TEST_NOT_SET is not set"]),
         ("raft.wal_data_dir = /x", ["raft.wal_data_dir (", "WARREN_NODE__DATA_DIR"]),
+        ("quorum_queue.initial_cluster_size = 5", ["initial_cluster_size (", "cluster.replicas"]),
+        ("quorum_queue.a_future_setting = 5", ["a_future_setting (", "may depend on them"]),
+        ("mqtt.durable_queue_type = classic", ["durable_queue_type (", "in quorum queues"]),
+        ("mqtt.mailbox_soft_limit = 0", ["mailbox_soft_limit (", "may depend on them"]),
+        ("log.exchange.formatter = json", ["log.exchange.formatter (", "logging.format"]),
+        ("[{amqp_client, [{ssl_options, [{certfile, c}]}]}].", ["certfile (", "may depend on them"]),
         ("heartbeat 5", ["line 1", "expected KEY = VALUE"]),
         ("[{rabbit,\n []].", ["line 2", "expected a comma or }"]),
         ("cluster_formation.peer_discovery_backend = dns", ["peer_discovery_backend (", "clusters.md"]),

@@ -49,7 +49,7 @@ enum ClusterCommand {
     },
     /// Moves all replicas of a node to other nodes and removes it from the cluster
     Leave {
-        /// Name or number of the node [default: the connected node]
+        /// Name of the node [default: the connected node]
         node: Option<String>,
         /// Leave even if this deletes queues whose only replica is on the node
         #[arg(long)]
@@ -60,7 +60,7 @@ enum ClusterCommand {
     },
     /// Removes a permanently lost node from the cluster
     Forget {
-        /// Name or number of the node
+        /// Name of the node
         node: String,
         /// Remove the node even if a Raft group permanently loses its majority; the queues of that group stay
         /// unavailable
@@ -77,7 +77,7 @@ enum ClusterCommand {
     Transfer {
         /// Number of the Raft group
         group: u16,
-        /// Name or number of the new leader
+        /// Name of the new leader
         node: String,
     },
     /// Distributes the leaders evenly over the nodes
@@ -89,7 +89,7 @@ enum ClusterCommand {
     FinalizeUpgrade,
     /// Moves the leaders and clients of a node to other nodes until it restarts
     Drain {
-        /// Name or number of the node [default: the connected node]
+        /// Name of the node [default: the connected node]
         node: Option<String>,
         /// End the drain, so that the node serves clients and leads Raft groups again
         #[arg(long)]

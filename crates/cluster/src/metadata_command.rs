@@ -27,7 +27,7 @@ pub enum MetadataCommand {
     SetAddresses { node: NodeId, peer_address: String, client_address: String },
     /// Starts or cancels the removal of a node. The node first gives up its replicas.
     SetLeaving { node: NodeId, is_leaving: bool },
-    /// Removes a node permanently, including queues that exist only there.
+    /// Removes a node permanently, including queues that exist only there. Removing it again has no effect.
     RemoveMember { node: NodeId },
     /// Marks a run of a node as up. State in the memory of earlier runs is lost.
     NodeUp { node: NodeId, run: RunNumber },

@@ -6,6 +6,7 @@
 
 use super::conf::Entries;
 use super::erlang::Term;
+use super::harmless::is_harmless_flag;
 
 /// Applications whose keys begin with another word in `rabbitmq.conf`.
 const APPLICATIONS: [(&str, &str); 8] = [
@@ -20,10 +21,11 @@ const APPLICATIONS: [(&str, &str); 8] = [
 ];
 
 /// Keys that have another name in `rabbitmq.conf`.
-const RENAMED: [(&str, &str); 18] = [
+const RENAMED: [(&str, &str); 19] = [
     ("cluster_nodes", "cluster_formation.classic_config.nodes"),
     ("definitions.local_path", "definitions.local.path"),
     ("disk_free_limit.mem_relative", "disk_free_limit.relative"),
+    ("log.exchange.enabled", "log.exchange"),
     ("management.ssl_config", "management.ssl"),
     ("management.tcp_config", "management.tcp"),
     ("prometheus.ssl_config", "prometheus.ssl"),
@@ -60,27 +62,36 @@ pub(super) fn add_file(entries: &mut Entries, place: &str, text: &str) -> Result
     Ok(())
 }
 
-/// Adds the settings among the arguments of Erlang in a variable, such as `-rabbit heartbeat 30`. Returns whether it has
-/// other arguments too.
+/// Adds the settings among the arguments of Erlang in a variable, such as `-rabbit heartbeat 30`. Returns whether the
+/// variable also has harmless arguments, such as `+S 1:1`.
+///
+/// Any other flag becomes an entry that is named like the flag. It then stops the start like any unknown setting, because
+/// a flag such as `-config FILE` or `-eval CODE` can set anything.
 pub(super) fn add_arguments(entries: &mut Entries, place: &str, arguments: &str) -> Result<bool, String> {
-    let (mut words, mut application, mut has_others) = (split_arguments(arguments).into_iter(), None, false);
-    while let Some(word) = words.next() {
-        if word.starts_with(['-', '+']) {
-            application = word.strip_prefix('-').filter(|name| name.starts_with("rabbit"));
-        } else if let Some(application) = application {
+    let (words, mut has_harmless) = (split_arguments(arguments), false);
+    for flag_and_values in words.chunk_by(|_, next| !next.starts_with(['-', '+'])) {
+        let (flag, values) = (flag_and_values[0], &flag_and_values[1..]);
+        let Some(application) = flag.strip_prefix('-').filter(|name| !is_harmless_flag(name)) else {
+            has_harmless = true;
+            continue;
+        };
+        let (settings @ [_, ..], []) = values.as_chunks::<2>() else {
+            entries.add(flag, &values.join(" "), place);
+            continue;
+        };
+        for [name, text] in settings {
             // Shells and Compose files leave any number of quotes and backslashes around a value.
-            let text = words.next().unwrap_or_default().replace("\\\"", "\"");
+            let text = text.replace("\\\"", "\"");
             let bare = text.trim_matches(['\'', '"']);
             let value = match bare.starts_with(['[', '{', '<', '#']) {
                 true => Term::parse(bare)
-                    .map_err(|error| format!("configuration from {word} ({place}), {error}"))?,
+                    .map_err(|error| format!("configuration from {name} ({place}), {error}"))?,
                 false => Term::Text(bare.to_owned()),
             };
-            Target { entries, place }.replace(application, word, &value);
+            Target { entries, place }.replace(application, name, &value);
         }
-        has_others |= application.is_none();
     }
-    Ok(has_others)
+    Ok(has_harmless)
 }
 
 /// Splits at the spaces that are outside of brackets.
@@ -250,5 +261,20 @@ mod tests {
         assert_eq!(add_arguments(&mut entries, "variable", arguments), Ok(false));
         assert_eq!(lines(&entries), "default_user=a loopback_users=none management.path_prefix=/mq");
         assert_eq!(add_arguments(&mut entries, "variable", "+S 1:1 -rabbit heartbeat 5"), Ok(true));
+    }
+
+    #[test]
+    fn every_argument_that_is_not_harmless_becomes_an_entry() {
+        for (arguments, expected) in [
+            ("+sbwt none -kernel logger [{a, fun b:c/1}] -proto_dist inet6_tcp -noinput", ""),
+            ("-config /etc/shovels +S 1", "-config=/etc/shovels"),
+            ("-args_file vm.args -s setup -detached", "-args_file=vm.args -detached= -s=setup"),
+            ("-mnesia dir '/data' -ra data_dir '/raft'", "mnesia.dir=/data ra.data_dir=/raft"),
+            ("-rabbit cluster_name 'two words'", "-rabbit=cluster_name 'two words'"),
+        ] {
+            let mut entries = Entries::default();
+            add_arguments(&mut entries, "variable", arguments).unwrap();
+            assert_eq!(lines(&entries), expected);
+        }
     }
 }

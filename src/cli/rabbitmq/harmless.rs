@@ -23,18 +23,21 @@ const ERLANG: &str = "erlang kernel distribution net_ticktime hipe_compile backg
     vm_memory_high_watermark_paging_ratio disk_monitor_failure_retries disk_monitor_failure_retry_interval \
     deprecated_features permit_deprecated_features feature_flags forced_feature_flags_on_init \
     credentials_obfuscation_fallback_secret file_handles_high_watermark vhost_process_reconciliation_enabled \
-    vhost_process_reconciliation_run_interval ssl_apps";
+    vhost_process_reconciliation_run_interval ssl_apps env.ERL_CRASH_DUMP env.ERL_CRASH_DUMP_SECONDS env.ERL_MAX_PORTS \
+    env.ERL_MAX_ETS_TABLES env.ERL_FULLSWEEP_AFTER";
 
 /// Warren has its own storage, and its own way to form a cluster and to survive partitions.
 const STORAGE_AND_CLUSTER: &str = "raft ra aten osiris mnesia metadata_store khepri_default_timeout classic_queue \
-    classic_queue_default_version quorum_queue quorum_cluster_size quorum_commands_soft_limit quorum_compute_checksums \
+    classic_queue_default_version quorum_queue.compute_checksums quorum_queue.commands_soft_limit \
+    quorum_queue.initial_cluster_size quorum_queue.continuous_membership_reconciliation \
+    quorum_cluster_size quorum_commands_soft_limit quorum_compute_checksums \
     queue_index_embed_msgs_below queue_index_max_journal_entries msg_store_file_size_limit msg_store_credit_disc_bound \
     msg_store_io_batch_size msg_store_index_module message_store_shutdown_timeout msg_store_shutdown_timeout \
     lazy_queue_explicit_gc_run_operation_threshold queue_explicit_gc_run_operation_threshold fhc_read_buffering \
     fhc_write_buffering mnesia_table_loading_retry_timeout mnesia_table_loading_retry_limit mirroring_sync_batch_size \
     mirroring_sync_max_throughput mirroring_flow_control queue_master_locator queue_leader_locator cluster_formation \
     cluster_partition_handling cluster_keepalive_interval aws federation definitions.hashing \
-    mnesia_table_loading_timeout khepri autoheal_state_transition_timeout backing_queue_module classic_queue_flow_control \
+    mnesia_table_loading_timeout khepri autoheal_state_transition_timeout classic_queue_flow_control \
     dead_letter_worker_consumer_prefetch dead_letter_worker_publisher_confirm_timeout stream_messages_soft_limit \
     stream_read_ahead rabbitmq_federation_common rabbitmq_exchange_federation rabbitmq_queue_federation \
     rabbitmq_shovel.defaults";
@@ -48,11 +51,12 @@ const CONNECTIONS: &str = "listeners.ssl num_tcp_acceptors num_ssl_acceptors han
     management.tcp management.ssl management.listener management.http management.cors management.cors_allow_origins \
     management.cors_max_age management.csp management.hsts management.headers management.delegate_count \
     management.login_session_timeout management.content_security_policy management.max_http_body_size \
-    amqp_client amqp1_0.default_user amqp1_0.protocol_strict_mode ssl_cert_login_san_index stomp.trailing_lf \
-    mqtt.max_packet_size_authenticated mqtt.max_packet_size_unauthenticated mqtt.disconnect_on_unauthorized \
+    amqp_client.prefer_ipv6 amqp_client.gen_server_call_timeout amqp_client.writer_gc_threshold \
+    amqp1_0.default_user amqp1_0.protocol_strict_mode stomp.trailing_lf \
+    mqtt.max_packet_size_unauthenticated mqtt.disconnect_on_unauthorized \
     stomp.listeners stomp.default_user stomp.default_pass stomp.implicit_connect stomp.ssl_cert_login \
     stomp.hide_server_info mqtt.listeners mqtt.allow_anonymous mqtt.default_user mqtt.default_pass mqtt.ssl_cert_login \
-    mqtt.durable_queue_type mqtt.mailbox_soft_limit mqtt.topic_alias_maximum mqtt.retained_message_store_dets_sync_interval \
+    mqtt.topic_alias_maximum mqtt.retained_message_store_dets_sync_interval \
     web_stomp.tcp web_stomp.ssl web_mqtt.tcp web_mqtt.ssl web_mqtt.use_file_handle_cache web_stomp.use_file_handle_cache";
 
 /// The tuning of sockets, which the broker and each plugin with a port have under these names.
@@ -72,6 +76,8 @@ const VALUES: &[(&str, &str)] = &[
     ("stomp.default_topic_exchange", "amq.topic"),
     ("stomp.default_nack_requeue", "true"),
     ("mqtt.retained_message_store", "rabbit_mqtt_retained_msg_store_dets"),
+    ("mqtt.durable_queue_type", "quorum"),
+    ("ssl_cert_login_san_index", "0"),
     ("event_exchange.vhost", "/"),
     ("event_exchange.protocol", "amqp_0_9_1"),
     ("shovel.topology.predeclared", "false"),
@@ -95,6 +101,30 @@ const VALUES: &[(&str, &str)] = &[
     ("default_consumer_prefetch.false", "0"),
     ("prevent_startup_if_node_was_reset", "false"),
 ];
+
+/// Flags of `erl`, and applications whose settings on the command line only tune Erlang.
+const ERLANG_FLAGS: &str = "kernel stdlib sasl os_mon ssl crypto public_key inets lager syslog sysmon_handler \
+    name sname setcookie hidden connect_all proto_dist ssl_dist_opt ssl_dist_optfile dist_listen \
+    epmd epmd_module epmd_port erl_epmd_port start_epmd pa pz boot mode smp emu_flavor emu_type \
+    noshell noinput heart shutdown_time init_debug";
+
+/// Plugins that act only on request, so that a client that needs one gets an error. The plugins for logins and for peer
+/// discovery do nothing without their settings, which `refusals` checks. A `*` stands for any text.
+const PLUGINS: &str = "*_exchange *_examples rabbitmq_auth_backend_* rabbitmq_peer_discovery_* rabbitmq_aws \
+    rabbitmq_management_* rabbitmq_shovel_prometheus rabbitmq_stream rabbitmq_stream_* rabbitmq_top rabbitmq_tracing";
+
+/// Returns whether an argument of `erl`, without its dash, can be ignored together with its values.
+pub(super) fn is_harmless_flag(name: &str) -> bool {
+    ERLANG_FLAGS.split_whitespace().any(|flag| flag == name)
+}
+
+/// Returns whether Warren can start without this plugin, which it does not have.
+pub(super) fn is_harmless_plugin(name: &str) -> bool {
+    PLUGINS.split_whitespace().any(|pattern| match pattern.split_once('*') {
+        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+        None => name == pattern,
+    })
+}
 
 pub(super) fn is_harmless(entry: &Entry) -> bool {
     let mut prefixes = [LOGGING, STATISTICS, ERLANG, STORAGE_AND_CLUSTER, CONNECTIONS]

@@ -3,12 +3,18 @@
 
 use super::conf::{Entries, Entry, is_below};
 use super::harmless::is_harmless;
-use super::{GUIDE, REFERENCE, node_name};
+use super::{GUIDE, REFERENCE, env_file, node_name};
 use crate::cli::access::variable;
 
 /// The variable with the settings that the operator allows Warren to ignore, separated by commas.
 const IGNORE_VARIABLE: &str = "WARREN_IGNORE_RABBITMQ_SETTINGS";
 
+/// Keys for the number of replicas of a quorum queue. Up to Warren's default of 3, a queue gets at least that number.
+const REPLICAS: [&str; 3] = [
+    "quorum_queue.initial_cluster_size",
+    "quorum_queue.continuous_membership_reconciliation.target_group_size",
+    "quorum_cluster_size",
+];
 const NODES: &str = "cluster_formation.classic_config.nodes";
 const USERS: &str = "docs/guides/operating.md";
 const BACKENDS: (&str, &str) =
@@ -104,6 +110,17 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         _ if is("auth_mechanisms") && !entries.below("auth_mechanisms").any(is_password) => {
             ("Warren always accepts passwords; to prevent their use, create users without one", USERS)
         }
+        (key, count) if REPLICAS.contains(&key) && !["1", "2", "3"].contains(&count) => (
+            "queues would get only three replicas; in a cluster, set cluster.replicas instead",
+            "docs/guides/clusters.md",
+        ),
+        ("-config", _) => ("Warren does not read this file; move its settings to advanced.config", REFERENCE),
+        (env_file::NAME, _) => {
+            ("Warren does not run shell code; use only lines of the form NAME=VALUE", REFERENCE)
+        }
+        (_, format) if is("log.exchange.formatter") && format != "plaintext" => {
+            ("Warren publishes log lines in the format of its own log, which logging.format selects", USERS)
+        }
         ("default_user_tags.administrator", "false") => PERMISSIONS,
         (_, pattern) if is("default_permissions") && ![".*", "^.*", "^.*$"].contains(&pattern) => PERMISSIONS,
         ("default_pass", password) if password.starts_with("encrypted:") => {
@@ -140,6 +157,9 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         }
         ("mqtt.ssl_cert_client_id_from", _) => {
             ("Warren does not compare the client ID with the certificate", "docs/guides/mqtt.md")
+        }
+        ("mqtt.durable_queue_type", "classic") => {
+            ("Warren always keeps persistent sessions in quorum queues", "docs/guides/mqtt.md")
         }
         ("stomp.default_topic_exchange", name) if name != "amq.topic" => {
             ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/guides/stomp.md")

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::conf::{Entries, read_text};
 use super::env_file::{self, EnvFile};
+use super::harmless::is_harmless_plugin;
 use super::{data_dir, erlang_settings, expected_files, node_name, plugins};
 use crate::cli::access::variable;
 use crate::process::load_definitions::files_in;
@@ -39,10 +40,15 @@ const IMPLIED: [(&str, &str, &str); 4] = [
 const FILE_VARIABLES: [(&str, &str); 2] =
     [("RABBITMQ_DEFAULT_USER_FILE", "default_user"), ("RABBITMQ_DEFAULT_PASS_FILE", "default_pass")];
 
-/// Plugins that change messages or their routes without a request. They count as settings, because no client would get
-/// an error if they were missing.
-const SILENT_PLUGINS: [&str; 3] =
-    ["rabbitmq_message_timestamp", "rabbitmq_routing_node_stamp", "rabbitmq_sharding"];
+/// Variables with arguments for Erlang, in the order of their arguments on the command line.
+const ARGUMENT_VARIABLES: [&str; 6] = [
+    "ERL_AFLAGS",
+    "RABBITMQ_SERVER_ERL_ARGS",
+    "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+    "RABBITMQ_SERVER_START_ARGS",
+    "ERL_FLAGS",
+    "ERL_ZFLAGS",
+];
 
 /// Everything that is configured for RabbitMQ.
 pub(super) struct Sources {
@@ -115,7 +121,10 @@ impl Sources {
             self.take_variable(name)?;
         }
         self.plugins = plugins::read_list()?.1;
-        for plugin in self.plugins.iter().filter(|plugin| SILENT_PLUGINS.contains(&plugin.as_str())) {
+        // A plugin can change messages or their routes without a request, so an unknown plugin counts as a setting.
+        for plugin in
+            self.plugins.iter().filter(|name| !plugins::is_built_in(name) && !is_harmless_plugin(name))
+        {
             self.entries.add(plugin, "true", "enabled_plugins");
         }
         Ok(())
@@ -152,10 +161,17 @@ impl Sources {
     }
 
     fn read_variables(&mut self) -> Result<(), String> {
-        for name in ["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "RABBITMQ_SERVER_START_ARGS"] {
+        for name in ARGUMENT_VARIABLES {
             let Some(arguments) = self.take_variable(name)? else { continue };
-            let has_others = erlang_settings::add_arguments(&mut self.entries, name, &arguments)?;
-            self.ignored.extend(has_others.then(|| format!("parts of {name}")));
+            let has_harmless = erlang_settings::add_arguments(&mut self.entries, name, &arguments)?;
+            self.ignored.extend(has_harmless.then(|| format!("parts of {name}")));
+        }
+        if self.env_file.peek("RABBITMQ_LOGS").is_some_and(|output| output.starts_with("exchange:")) {
+            self.take_variable("RABBITMQ_LOGS")?;
+            self.entries.add_variable("RABBITMQ_LOGS", "log.exchange", "true");
+        }
+        if let Some(number) = self.env_file.first_shell_line {
+            self.entries.add(env_file::NAME, "", &format!("line {number}"));
         }
         let mut given = Vec::new();
         for (name, key) in VARIABLES {

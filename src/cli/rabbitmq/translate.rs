@@ -56,7 +56,7 @@ impl Translation {
         translator.topic_mapping()?;
         translator.tls()?;
         translator.definitions()?;
-        translator.log_level()?;
+        translator.logging()?;
         refusals::check_untranslated(&translator.entries)?;
         ignored.extend(translator.entries.iter().cloned());
         Ok(Self { ignored, overlays: translator.overlays })
@@ -403,11 +403,20 @@ impl Translator {
         Ok(())
     }
 
-    fn log_level(&mut self) -> Result<(), String> {
-        let Some(entry) = self.entries.take("log.console.level")? else { return Ok(()) };
-        let level = log_filter(entry.value());
-        let level = level.ok_or_else(|| entry.invalid("debug, info, warning, error, critical or none"))?;
-        self.set("logging.filter", level, &entry);
+    fn logging(&mut self) -> Result<(), String> {
+        let filter = |level: &Entry| {
+            log_filter(level.value())
+                .ok_or_else(|| level.invalid("debug, info, warning, error, critical or none"))
+        };
+        if let Some(level) = self.entries.take("log.console.level")? {
+            self.set("logging.filter", filter(&level)?, &level);
+        }
+        if let Some(switch) = self.entries.take("log.exchange")?
+            && switch.flag()?
+        {
+            let level = self.entries.take("log.exchange.level")?;
+            self.set("logging.exchange", level.as_ref().map_or(Ok("info"), filter)?, &switch);
+        }
         Ok(())
     }
 }

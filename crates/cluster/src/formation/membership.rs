@@ -57,7 +57,7 @@ pub struct Membership {
 #[serde(deny_unknown_fields)]
 pub struct KnownMember {
     pub node: NodeId,
-    pub(crate) name: String,
+    pub name: String,
     /// Address for other nodes.
     pub address: String,
 }

@@ -87,7 +87,7 @@ impl<E: Environment> LocalNode<E> {
         self.environment.members().get(&node).map_or_else(|| format!("node {node}"), describe_node)
     }
 
-    /// Returns a node by name or ID.
+    /// Returns a node by its name, or by the ID that scripts find in the JSON form of the status.
     pub(super) fn find_node(&self, name_or_id: &str) -> Result<(NodeId, MemberNode), Rejection> {
         let members = self.environment.members();
         let by_name = members.iter().find(|(_, known)| known.name == name_or_id);
@@ -95,7 +95,7 @@ impl<E: Environment> LocalNode<E> {
         found.map(|(node, known)| (*node, known.clone())).ok_or_else(|| {
             let names: Vec<_> = members.values().map(|known| known.name.as_str()).collect();
             let names = names.join(", ");
-            Rejection::permanent(format!("no node has the name or ID {name_or_id:?}; members are {names}"))
+            Rejection::permanent(format!("no node is named {name_or_id:?}; the members are {names}"))
         })
     }
 }

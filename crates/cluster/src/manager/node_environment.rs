@@ -198,7 +198,7 @@ impl Environment for NodeEnvironment {
         let mut linked = lock(&self.linked_nodes);
         let is_leaving = nodes.get(&self.cluster.own_node()).is_some_and(|own| own.is_leaving);
         for (node, known) in nodes {
-            self.links.set_node(*node, &known.peer_address);
+            self.links.set_node(*node, &known.name, &known.peer_address);
             self.links.note_run(*node, known.run);
             self.links.set_parting(*node, is_leaving || known.is_leaving);
         }

@@ -56,6 +56,10 @@ impl<E: Environment> LocalNode<E> {
         }
         let queues = self.environment.replicated_queues();
         let emptied = queues.iter().filter(|queue| empty_groups.contains(&queue.group)).count();
+        let names: Vec<_> = others.values().map(describe_node).collect();
+        let names = names.join(", ");
+        // The step cannot be undone any more, so the log must show it even if a removal below fails.
+        tracing::warn!(removed = names, emptied, "continuing alone with the data of this node");
         let mut deleted = String::new();
         for (node, known) in &others {
             let queues = self.environment.unreplicated_queues(*node);
@@ -69,9 +73,6 @@ impl<E: Environment> LocalNode<E> {
             }
             deleted += &report_deleted(&queues);
         }
-        let names: Vec<_> = others.values().map(describe_node).collect();
-        let names = names.join(", ");
-        tracing::warn!(removed = names, emptied, "continuing alone with the data of this node");
         AdminResponse::Done(format!(
             "{} continues alone. Messages and changes that it had not received are lost. {emptied} replicated \
              queues had no replica here and are empty.{deleted} Never start {names} with their old data",

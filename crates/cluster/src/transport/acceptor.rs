@@ -60,9 +60,7 @@ fn check_peer(context: &LinkContext, hello: &Hello) -> Result<(), HandshakeError
         Purpose::Callback => from.node > own.node,
     };
     if let Some(peer) = context.node(from.node).filter(|_| is_expected) {
-        return peer
-            .outdated_reason(&from.name, from.run)
-            .map_or(Ok(()), |reason| Err(HandshakeError(reason)));
+        return peer.outdated_reason(from.run).map_or(Ok(()), |reason| Err(HandshakeError(reason)));
     }
     Err(HandshakeError(format!("node '{}' does not know node '{}' {NOT_A_MEMBER}", own.name, from.name)))
 }
@@ -79,10 +77,9 @@ async fn serve(context: &LinkContext, stream: Stream, hello: &Hello, address: So
     if !peer.up(&connection, hello.from.run, hello.attempt, &*context.incoming) {
         return;
     }
-    let name = &hello.from.name;
-    tracing::info!(node = name, %address, version = hello.version, "link established");
+    tracing::info!(node = peer.name, %address, version = hello.version, "link established");
     let reason = connection.run(context, &peer, stream).await;
-    peer.log_lost_link(name, &reason);
+    peer.log_lost_link(&reason);
 }
 
 fn log_refusal(last_refusal: &LastRefusal, address: SocketAddr, problem: &LinkError) {

@@ -70,14 +70,14 @@ async fn connect_once(context: &Arc<LinkContext>, peer: &Peer) -> Result<(), Lin
     }
     let hello = new_hello(own, Purpose::Link, peer.node, attempt)?;
     let (stream, other) = dial(&context.options, &address, &hello).await?;
-    if let Some(reason) = peer.outdated_reason(&other.name, other.run) {
+    if let Some(reason) = peer.outdated_reason(other.run) {
         return Err(LinkError::Other(reason));
     }
     let connection = Connection::new();
     if peer.up(&connection, other.run, attempt, &*context.incoming) {
-        tracing::info!(node = other.name, address, "link established");
+        tracing::info!(node = peer.name, address, "link established");
         let reason = connection.run(context, peer, stream).await;
-        peer.log_lost_link(&other.name, &reason);
+        peer.log_lost_link(&reason);
     }
     Ok(())
 }
@@ -89,12 +89,12 @@ fn log_failure(peer: &Peer, problem: &LinkError, last: &mut Option<ConnectFailur
     let is_new = known.is_none();
     let mut failure =
         known.unwrap_or_else(|| ConnectFailure { text, since: Instant::now(), is_warned: false });
-    let address = peer.address();
+    let (node, address) = (&peer.name, peer.address());
     if !failure.is_warned && (!problem.is_transient() || failure.since.elapsed() >= WARNING_DELAY) {
         failure.is_warned = true;
-        tracing::warn!(address, error = %problem, "cannot connect to a node; trying again");
+        tracing::warn!(node, address, error = %problem, "cannot connect to a node; trying again");
     } else if is_new {
-        tracing::info!(address, error = %problem, "cannot connect to a node yet; trying again");
+        tracing::info!(node, address, error = %problem, "cannot connect to a node yet; trying again");
     }
     *last = Some(failure);
 }

@@ -176,7 +176,7 @@ impl PeerLinks {
 
     /// Adds a node to link to, or changes its address (host and port).
     #[expect(clippy::disallowed_methods, reason = "tasks are started here")]
-    pub fn set_node(&self, node: NodeId, address: &str) {
+    pub fn set_node(&self, node: NodeId, name: &str, address: &str) {
         let _one_at_a_time = lock(&self.changes);
         if node == self.context.own.node {
             return;
@@ -184,7 +184,7 @@ impl PeerLinks {
         if let Some(peer) = self.context.node(node) {
             return peer.set_address(address);
         }
-        let peer = Arc::new(Peer::new(node, address));
+        let peer = Arc::new(Peer::new(node, name, address));
         self.change(|nodes| nodes.insert(node, Arc::clone(&peer)));
         let dialer = task::spawn(dialer::run(Arc::clone(&self.context), Arc::clone(&peer)));
         peer.set_dialer(dialer.abort_handle());

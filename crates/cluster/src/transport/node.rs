@@ -18,6 +18,7 @@ use crate::transport::wire::estimated_bytes;
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
+    pub(super) name: String,
     address: Mutex<String>,
     /// Current connection, for senders.
     current: ArcSwapOption<Connection>,
@@ -43,8 +44,8 @@ struct PeerState {
 }
 
 impl Peer {
-    pub(super) fn new(node: NodeId, address: &str) -> Self {
-        Self { node, address: Mutex::new(address.to_owned()), ..Self::default() }
+    pub(super) fn new(node: NodeId, name: &str, address: &str) -> Self {
+        Self { node, name: name.to_owned(), address: Mutex::new(address.to_owned()), ..Self::default() }
     }
 
     pub(super) fn note_run(&self, run: u64) {
@@ -55,15 +56,15 @@ impl Peer {
         self.is_parting.store(is_parting, Ordering::Relaxed);
     }
 
-    pub(super) fn log_lost_link(&self, name: &str, reason: &std::io::Error) {
+    pub(super) fn log_lost_link(&self, reason: &std::io::Error) {
         if self.is_parting.load(Ordering::Relaxed) {
             tracing::info!(
-                node = name,
+                node = self.name,
                 %reason,
                 "link closed, because a node is leaving the cluster"
             );
         } else {
-            tracing::warn!(node = name, %reason, "link lost");
+            tracing::warn!(node = self.name, %reason, "link lost");
         }
     }
 
@@ -73,8 +74,8 @@ impl Peer {
 
     /// Returns why a connection from this run must be rejected: a node with outdated data has lost votes and
     /// acknowledged entries.
-    pub(super) fn outdated_reason(&self, name: &str, run: u64) -> Option<String> {
-        let known = self.known_run.load(Ordering::Acquire);
+    pub(super) fn outdated_reason(&self, run: u64) -> Option<String> {
+        let (name, known) = (&self.name, self.known_run());
         (run < known).then(|| {
             format!(
                 "node '{name}' reports start number {run}, but the cluster has already seen start number \

@@ -172,7 +172,7 @@ impl Node {
             self.supervise_optional("peer certificates", reload_task);
         }
         for known in &member.membership.members {
-            member.links.set_node(known.node, &known.address);
+            member.links.set_node(known.node, &known.name, &known.address);
         }
         Ok(())
     }

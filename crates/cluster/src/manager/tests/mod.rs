@@ -348,7 +348,7 @@ async fn leaving_is_rejected_if_queues_would_be_lost() {
     let problem = cluster.command(1, leave("2", false)).await.unwrap_err();
     assert!(problem.starts_with("node 'node2' has 3 queues without replicas on other nodes"), "{problem}");
     let problem = cluster.command(1, leave("node9", false)).await.unwrap_err();
-    assert_eq!(problem, "no node has the name or ID \"node9\"; members are node1, node2");
+    assert_eq!(problem, "no node is named \"node9\"; the members are node1, node2");
     cluster.command(1, leave("2", true)).await.unwrap();
     cluster.settle().await;
     let problem = cluster.command(1, leave("1", true)).await.unwrap_err();

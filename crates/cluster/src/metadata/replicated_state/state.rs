@@ -204,6 +204,9 @@ impl MetadataState {
                     self.member_changed(*node, context);
                 }
             }
+            // Suppose that `forget` waits for a majority, and `continue-alone` then provides one. Both commands remove the
+            // same node, and the second must not fail halfway because the first has done part of its work.
+            MetadataCommand::RemoveMember { node } if self.members.was_removed(*node) => {}
             MetadataCommand::RemoveMember { node } => {
                 self.members.remove(*node)?;
                 self.forget_node(*node, context);

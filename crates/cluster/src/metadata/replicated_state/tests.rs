@@ -213,6 +213,15 @@ fn a_node_that_sends_a_command_is_up() {
 }
 
 #[test]
+fn two_commands_can_remove_the_same_node() {
+    let mut replica = Replica::new(1);
+    for number in [1000, 1001] {
+        replica.one(&entry(1, number, MetadataCommand::RemoveMember { node: 3 })).result.unwrap().unwrap();
+        assert_eq!(Vec::from_iter(replica.state.members.nodes.keys().copied()), [1, 2]);
+    }
+}
+
+#[test]
 fn a_replaced_node_leaves_no_objects_and_its_id_is_not_reused() {
     let mut replica = Replica::new(1);
     replica.one(&entry(3, 1, declare("theirs", true, None)));

@@ -74,7 +74,7 @@ async fn heartbeats_overtake_a_large_message() {
     let mut two = TestNode::start(2, 21, options.clone()).await;
     let mut one = TestNode::start(1, 11, options).await;
     let proxy = TestProxy::start(two.address).await;
-    one.links.set_node(2, &proxy.address.to_string());
+    one.links.set_node(2, "n2", &proxy.address.to_string());
     two.add_peer(1, &one);
     one.wait_for_link(2, LinkState::Up).await;
     two.wait_for_link(1, LinkState::Up).await;

@@ -70,7 +70,7 @@ impl TestNode {
     }
 
     fn add_peer(&self, node: NodeId, other: &Self) {
-        self.links.set_node(node, &other.address.to_string());
+        self.links.set_node(node, &format!("n{node}"), &other.address.to_string());
     }
 
     async fn next_event(&mut self) -> PeerEvent {
@@ -225,7 +225,7 @@ async fn a_restart_is_reported_as_a_dead_node_even_if_the_old_link_was_up() {
     let mut two = TestNode::start(2, 21, options.clone()).await;
     let one = TestNode::start(1, 11, options.clone()).await;
     let proxy = TestProxy::start(two.address).await;
-    one.links.set_node(2, &proxy.address.to_string());
+    one.links.set_node(2, "n2", &proxy.address.to_string());
     two.add_peer(1, &one);
     two.wait_for_link(1, LinkState::Up).await;
     proxy.is_paused.send(true).unwrap();
@@ -290,9 +290,9 @@ async fn an_unresponsive_link_is_closed_on_both_sides_without_reporting_a_dead_n
     let mut two = TestNode::start(2, 21, options.clone()).await;
     let mut one = TestNode::start(1, 11, options).await;
     let proxy = TestProxy::start(two.address).await;
-    one.links.set_node(2, &proxy.address.to_string());
+    one.links.set_node(2, "n2", &proxy.address.to_string());
     let reverse_proxy = TestProxy::start(one.address).await;
-    two.links.set_node(1, &reverse_proxy.address.to_string());
+    two.links.set_node(1, "n1", &reverse_proxy.address.to_string());
     one.wait_for_link(2, LinkState::Up).await;
     two.wait_for_link(1, LinkState::Up).await;
     // Heartbeats keep an idle link alive.
@@ -362,7 +362,7 @@ async fn a_node_with_an_outdated_data_directory_is_rejected() {
 async fn connections_of_earlier_runs_are_rejected() {
     let options = secret("a secret");
     let mut two = TestNode::start(2, 21, options.clone()).await;
-    two.links.set_node(1, "127.0.0.1:1");
+    two.links.set_node(1, "n1", "127.0.0.1:1");
     for run in [11, 13] {
         let one = TestNode::start(1, run, options.clone()).await;
         one.add_peer(2, &two);
@@ -380,7 +380,7 @@ async fn connections_of_earlier_runs_are_rejected() {
 /// Returns the error of the first node when it connects to the second one.
 async fn dial_error(two: LinkOptions, change: impl Fn(&mut handshake::Hello), one: LinkOptions) -> String {
     let two = TestNode::start(2, 21, two).await;
-    two.links.set_node(1, "127.0.0.1:1");
+    two.links.set_node(1, "n1", "127.0.0.1:1");
     let mut hello = link_handshake::new_hello(&identity(1, 11), handshake::Purpose::Link, 2, 1).unwrap();
     change(&mut hello);
     link_handshake::dial(&one, &two.address.to_string(), &hello)
@@ -446,7 +446,7 @@ async fn other_protocols_are_disconnected() {
     let mut options = secret("a secret");
     options.connect_timeout = Duration::from_millis(300);
     let mut two = TestNode::start(2, 21, options).await;
-    two.links.set_node(1, "127.0.0.1:1");
+    two.links.set_node(1, "n1", "127.0.0.1:1");
     two.expect_link(1, LinkState::Dead).await;
     for bytes in [
         &b""[..],

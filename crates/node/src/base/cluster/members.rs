@@ -55,10 +55,8 @@ impl ClusterMembers {
 
     /// Adds a node and returns its ID.
     pub fn add(&mut self, member: MemberNode, replaces: Option<NodeId>) -> Result<NodeId, AmqpError> {
-        let same = self.nodes.iter().find(|(_, known)| known.name == member.name).map(|(number, _)| *number);
-        if let Some(number) = same.filter(|number| Some(*number) != replaces) {
-            let text = format!("node '{}' is already a member with ID {number}", member.name);
-            return Err(precondition_failed(text));
+        if self.nodes.iter().any(|(node, known)| known.name == member.name && Some(*node) != replaces) {
+            return Err(precondition_failed(format!("node '{}' is already a member", member.name)));
         }
         if self.next_node >= NODES_MAX {
             let text = format!("all node IDs up to {NODES_MAX} are used");
@@ -68,6 +66,11 @@ impl ClusterMembers {
         self.next_node += 1;
         self.nodes.insert(number, member);
         Ok(number)
+    }
+
+    /// Returns whether the node was a member once, but is not any more. IDs are never reused.
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        (FIRST_NODE..self.next_node).contains(&node) && !self.nodes.contains_key(&node)
     }
 
     pub fn remove(&mut self, node: NodeId) -> Result<(), AmqpError> {
@@ -80,6 +83,6 @@ impl ClusterMembers {
     }
 
     pub fn get(&mut self, node: NodeId) -> Result<&mut MemberNode, AmqpError> {
-        self.nodes.get_mut(&node).ok_or_else(|| not_found(format!("no node with ID {node} in this cluster")))
+        self.nodes.get_mut(&node).ok_or_else(|| not_found("the node is not a member of this cluster"))
     }
 }
