@@ -64,8 +64,11 @@ fn the_variables_create_the_user_and_the_vhost_of_a_new_data_directory() {
 #[test]
 fn later_sources_win() {
     let mut container = Container::new();
-    let file = container
-        .put("own/name.conf", "channel_max = 1\nframe_max = 10000\nheartbeat = 1\ndefault_user = first\n");
+    let file = container.put(
+        "own/name.conf",
+        "channel_max = 1\nframe_max = 9000\ninclude more/*.conf\ndefault_user = first\n",
+    );
+    container.put("own/more/a.conf", "frame_max = 10000\nheartbeat = 1\n");
     container.put(CONF, "default_vhost = unread\n");
     container
         .put("etc/rabbitmq/conf.d/20-b.conf", "channel_max = 20\nheartbeat = 20\ndefault_user = second\n");
@@ -158,7 +161,7 @@ fn an_unknown_setting_prevents_the_start_until_it_is_waived() {
 fn settings_that_warren_cannot_see_prevent_the_start() {
     let mut container = Container::new();
     container.set("RABBITMQ_SERVER_ERL_ARGS", "+S 1:1 -config /etc/shovels");
-    container.put("etc/rabbitmq/rabbitmq-env.conf", "ulimit -n 65536\n. /etc/more.sh\n");
+    container.put("etc/rabbitmq/rabbitmq-env.conf", "if false; then\nDEFAULT_USER=skipped\nfi\n");
     container.put("etc/rabbitmq/enabled_plugins", "[rabbitmq_top, acme_interceptor].\n");
     let mut waived = Vec::new();
     for key in ["-config", "rabbitmq-env.conf", "acme_interceptor"] {
@@ -168,6 +171,28 @@ fn settings_that_warren_cannot_see_prevent_the_start() {
         container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", &keys);
     }
     container.start();
+    assert_eq!(names(&container.http(), "/users"), ["guest"]);
+}
+
+#[test]
+fn a_shovel_that_cannot_be_imported_stops_the_server() {
+    for is_cluster in [false, true] {
+        let mut container = Container::new();
+        let shovel =
+            r#"{"vhost": "/", "component": "shovel", "name": "a", "value": {"src-protocol": "amqp10"}}"#;
+        let file = container.put("defs.json", &format!(r#"{{"parameters": [{shovel}]}}"#));
+        container.put(CONF, &format!("load_definitions = {file}\n"));
+        if is_cluster {
+            container.set("WARREN_CLUSTER__BIND", "localhost:0");
+            container.set("WARREN_CLUSTER__GROUPS", "1");
+        }
+        let log = container.failure();
+        assert!(log.contains("'shovel a'") && log.contains("SETTINGS=failed_definitions "), "{log}");
+        assert!(!log.contains(STARTUP_LINE), "{log}");
+        container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", "failed_definitions");
+        container.start();
+        container.lines_with(STARTUP_LINE);
+    }
 }
 
 #[test]
@@ -370,6 +395,8 @@ fn a_mistake_in_the_files_does_not_create_guest() {
     } else {
         crate::support::skip::skip("a part of this test needs root");
     }
+    assert!(container.refusal().contains("user 'ann' failed"));
+    container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", "failed_definitions");
     container.start();
     assert_eq!(container.http().get("/whoami").0, 401);
 }

@@ -1,10 +1,14 @@
 //! The format of `rabbitmq.conf`: lines of `key = value`, comments after `#`, and `$(NAME)` for environment variables.
-//! A value in single quotes may contain `#`.
+//! A value in single quotes may contain `#`. The line `include PATTERN` reads other files in its place.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::erlang_settings;
+use super::sources::additional_files;
+
+/// Limit for files that include each other. It ends a cycle.
+const INCLUDE_DEPTH_MAX: usize = 8;
 
 /// A setting of RabbitMQ.
 #[derive(Clone, Debug)]
@@ -68,6 +72,10 @@ pub(super) struct Entries(BTreeMap<String, Entry>);
 impl Entries {
     /// Adds the settings of a file. As in RabbitMQ, its content tells whether it has Erlang terms.
     pub(super) fn add_file(&mut self, file: &Path) -> Result<(), String> {
+        self.add_included_file(file, 0)
+    }
+
+    fn add_included_file(&mut self, file: &Path, depth: usize) -> Result<(), String> {
         let text = read_text(file)?;
         let lines = || text.lines().map(str::trim);
         if lines()
@@ -82,6 +90,16 @@ impl Entries {
                 continue;
             }
             let place = format!("{}, line {number}", file.display());
+            if let Some(pattern) = line.strip_prefix("include ").filter(|rest| !rest.contains('=')) {
+                let files = additional_files(&file.with_file_name("").join(pattern.trim()))?;
+                if depth == INCLUDE_DEPTH_MAX {
+                    return Err(format!("configuration {place}: the files include each other"));
+                } else if files.is_empty() && !pattern.contains('*') {
+                    return Err(format!("configuration {place}: cannot find the file {pattern}"));
+                }
+                files.iter().try_for_each(|file| self.add_included_file(file, depth + 1))?;
+                continue;
+            }
             let pair = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
             let is_key = |key: &str| !key.is_empty() && !key.contains([' ', '\t', '{', '[', '#']);
             let Some((key, value)) = pair.filter(|(key, _)| is_key(key)) else {

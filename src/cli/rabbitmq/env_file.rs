@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::conf::read_text;
+use super::refusals::{is_waived, waiver};
 use super::sources::{is_file, system_path};
 use crate::cli::access::variable;
 
@@ -29,7 +30,15 @@ pub(super) struct EnvFile {
 impl EnvFile {
     pub(super) fn read() -> Result<Self, String> {
         let file = variable(VARIABLE).map_or_else(|| system_path("etc/rabbitmq").join(NAME), PathBuf::from);
-        Ok(if is_file(&file)? { Self::parse(&read_text(&file)?) } else { Self::default() })
+        if !is_file(&file)? {
+            return Ok(Self::default());
+        }
+        let mut parsed = Self::parse(&read_text(&file)?);
+        // The whole file is ignored then, because shell code such as `if` decides which of its assignments apply.
+        if is_waived(NAME) {
+            parsed.assignments.clear();
+        }
+        Ok(parsed)
     }
 
     fn parse(text: &str) -> Self {
@@ -38,7 +47,15 @@ impl EnvFile {
             let line = line.split(" #").next().unwrap_or_default();
             match assignment(line) {
                 Some((_, "")) => {}
-                Some((name, value)) => drop(file.assignments.insert(full_name(name), value.to_owned())),
+                Some((name, value)) => {
+                    // `ARGS="$ARGS +sbwt none"` appends to the earlier value.
+                    let assigned = file.assignments.entry(full_name(name)).or_default();
+                    let appended = [format!("${name} "), format!("${{{name}}} ")]
+                        .iter()
+                        .find_map(|own| value.strip_prefix(own));
+                    *assigned =
+                        appended.map_or_else(|| value.to_owned(), |rest| format!("{assigned} {rest}"));
+                }
                 None if line.is_empty() || line.starts_with('#') || is_harmless_command(line) => {}
                 None => _ = file.first_shell_line.get_or_insert(number),
             }
@@ -59,7 +76,8 @@ impl EnvFile {
         match (variable(name), self.assignments.remove(&full_name(name))) {
             (None, Some(value)) if value.contains(['$', '`']) => Err(format!(
                 "rabbitmq-env.conf computes {name}, but Warren does not run shell code: use a literal value, \
-                 or set the variable for the container"
+                 set the variable for the container, or set {} to ignore the whole file",
+                waiver(&[NAME])
             )),
             (from_environment, from_file) => Ok(from_environment.or(from_file)),
         }
@@ -95,6 +113,12 @@ fn is_harmless_command(line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_assignment_can_append_to_its_variable() {
+        let file = EnvFile::parse("A=\"$A +S 1\"\nA=\"${A} +K true\"");
+        assert_eq!(file.assignments["RABBITMQ_A"], " +S 1 +K true");
+    }
 
     #[test]
     fn a_line_that_could_set_variables_in_another_way_is_reported() {

@@ -39,7 +39,8 @@ const STORAGE_AND_CLUSTER: &str = "raft ra aten osiris mnesia metadata_store khe
     cluster_partition_handling cluster_keepalive_interval aws federation definitions.hashing \
     mnesia_table_loading_timeout khepri autoheal_state_transition_timeout classic_queue_flow_control \
     dead_letter_worker_consumer_prefetch dead_letter_worker_publisher_confirm_timeout stream_messages_soft_limit \
-    stream_read_ahead rabbitmq_federation_common rabbitmq_exchange_federation rabbitmq_queue_federation \
+    stream_read_ahead halt_on_upgrade_failure \
+    rabbitmq_federation rabbitmq_federation_common rabbitmq_exchange_federation rabbitmq_queue_federation \
     rabbitmq_shovel.defaults";
 
 /// Ports that Warren does not open and logins that it does not offer are here too: a client that needs them gets an error.
@@ -76,7 +77,10 @@ const VALUES: &[(&str, &str)] = &[
     ("stomp.default_topic_exchange", "amq.topic"),
     ("stomp.default_nack_requeue", "true"),
     ("mqtt.retained_message_store", "rabbit_mqtt_retained_msg_store_dets"),
+    // Warren keeps every persistent session in a quorum queue, which is at least as safe as either choice.
+    ("mqtt.durable_queue_type", "classic"),
     ("mqtt.durable_queue_type", "quorum"),
+    ("mqtt.mailbox_soft_limit", "200"),
     ("ssl_cert_login_san_index", "0"),
     ("event_exchange.vhost", "/"),
     ("event_exchange.protocol", "amqp_0_9_1"),
@@ -110,7 +114,7 @@ const ERLANG_FLAGS: &str = "kernel stdlib sasl os_mon ssl crypto public_key inet
 
 /// Plugins that act only on request, so that a client that needs one gets an error. The plugins for logins and for peer
 /// discovery do nothing without their settings, which `refusals` checks. A `*` stands for any text.
-const PLUGINS: &str = "*_exchange *_examples rabbitmq_auth_backend_* rabbitmq_peer_discovery_* rabbitmq_aws \
+const PLUGINS: &str = "*_exchange *_examples rabbitmq_auth_backend_* rabbitmq_peer_discovery_* rabbitmq_aws prometheus* \
     rabbitmq_management_* rabbitmq_shovel_prometheus rabbitmq_stream rabbitmq_stream_* rabbitmq_top rabbitmq_tracing";
 
 /// Returns whether an argument of `erl`, without its dash, can be ignored together with its values.

@@ -34,8 +34,9 @@ mod translate;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use tokio::task::JoinHandle;
+use tokio::sync::mpsc;
 use warren_config::{Config, LogFormat, Overlay};
+use warren_management::definitions::ImportProgress;
 use warren_server::Control;
 
 use super::error::CliError;
@@ -43,6 +44,7 @@ use super::output::print_progress;
 use crate::process::settings::{self, ServerArgs};
 use conf::Entries;
 use data_dir::DataDir;
+pub(crate) use refusals::check_import;
 use sources::Sources;
 use translate::Translation;
 
@@ -182,9 +184,15 @@ pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
     }
 }
 
-/// Writes the line for which Testcontainers and many scripts wait. The node must accept clients already. `import` is
-/// the task that still imports the definitions; the line follows its end.
-pub(crate) async fn announce_start(control: &Control, config: &Config, import: Option<JoinHandle<()>>) {
+/// Writes the line for which Testcontainers and many scripts wait. The node must accept clients already. If the
+/// import of the definitions is still running, the line follows its end. If that import fails, `refuse` gets the error
+/// with which the process must stop instead.
+pub(crate) async fn announce_start(
+    control: &Control,
+    config: &Config,
+    import: ImportProgress,
+    refuse: mpsc::Sender<String>,
+) {
     let is_guest_remote = !config.security.loopback_users.iter().any(|user| user == "guest");
     let (control, format) = (control.clone(), config.logging.format);
     let announce = async move {
@@ -204,10 +212,12 @@ pub(crate) async fn announce_start(control: &Control, config: &Config, import: O
             }
         });
     };
-    let Some(import) = import else { return announce.await };
+    let ImportProgress::Running(import) = import else { return announce.await };
     tokio::spawn(async move {
-        if import.await.is_ok() {
-            announce.await;
+        let Ok(failures) = import.await else { return };
+        match check_import(&failures) {
+            Ok(()) => announce.await,
+            Err(refusal) => _ = refuse.send(refusal).await,
         }
     });
 }

@@ -27,10 +27,15 @@ const PERMISSIONS: (&str, &str) = (
     GUIDE,
 );
 
-/// Whether the operator allows Warren to ignore an entry that it would refuse.
-fn is_waived(entry: &Entry) -> bool {
+/// The name under which the operator waives the objects of the definitions that Warren cannot import.
+const FAILED_DEFINITIONS: &str = "failed_definitions";
+/// The variable that admits clients without a login.
+const ANONYMOUS_VARIABLE: &str = "WARREN_SECURITY__ANONYMOUS_USER";
+
+/// Whether the operator allows Warren to ignore a key that it would refuse.
+pub(super) fn is_waived(key: &str) -> bool {
     let names = variable(IGNORE_VARIABLE).unwrap_or_default();
-    names.split([',', ' ']).any(|name| is_below(entry.key(), name.trim_end_matches(".*")))
+    names.split([',', ' ']).any(|name| is_below(key, name.trim_end_matches(".*")))
 }
 
 /// Fails for the first entry for which Warren has another way, unless it is waived. Removes and returns the waived ones, so
@@ -40,7 +45,7 @@ pub(super) fn check(entries: &mut Entries) -> Result<Vec<Entry>, String> {
     for (entry, (reason, document)) in
         entries.iter().filter_map(|entry| Some((entry, reason(entry, entries)?)))
     {
-        if !is_waived(entry) {
+        if !is_waived(entry.key()) {
             let (setting, waiver) = (entry.describe(), waiver(&[family(entry)]));
             return Err(format!(
                 "the setting {setting} cannot be translated: {reason}. Remove it, or set {waiver} to start without it. \
@@ -56,7 +61,7 @@ pub(super) fn check(entries: &mut Entries) -> Result<Vec<Entry>, String> {
 /// Fails unless all entries that the translation has left are harmless or waived.
 pub(super) fn check_untranslated(entries: &Entries) -> Result<(), String> {
     let mut refused: Vec<_> =
-        entries.iter().filter(|entry| !is_harmless(entry) && !is_waived(entry)).collect();
+        entries.iter().filter(|entry| !is_harmless(entry) && !is_waived(entry.key())).collect();
     refused.dedup_by_key(|entry| family(entry).to_owned());
     if refused.is_empty() {
         return Ok(());
@@ -69,6 +74,17 @@ pub(super) fn check_untranslated(entries: &Entries) -> Result<(), String> {
     ))
 }
 
+/// Fails if objects of the definitions could not be imported, unless that is waived. RabbitMQ does not start then either.
+pub(crate) fn check_import(failures: &[String]) -> Result<(), String> {
+    let Some(first) = failures.first().filter(|_| !is_waived(FAILED_DEFINITIONS)) else { return Ok(()) };
+    let more = if failures.len() > 1 { " The log lists further failures." } else { "" };
+    Err(format!(
+        "the definitions could not be imported completely: {first}.{more} Correct the definitions, or set {} to start \
+         without the failed objects. See {REFERENCE}",
+        waiver(&[FAILED_DEFINITIONS])
+    ))
+}
+
 /// Returns the first two parts of a key, because one shovel or one policy consists of many entries.
 fn family(entry: &Entry) -> &str {
     let key = entry.key();
@@ -76,7 +92,7 @@ fn family(entry: &Entry) -> &str {
 }
 
 /// Returns the assignment that waives these keys too.
-fn waiver(keys: &[&str]) -> String {
+pub(super) fn waiver(keys: &[&str]) -> String {
     let all: Vec<_> =
         variable(IGNORE_VARIABLE).into_iter().chain(keys.iter().map(ToString::to_string)).collect();
     format!("{IGNORE_VARIABLE}={}", all.join(","))
@@ -115,10 +131,13 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
             "docs/guides/clusters.md",
         ),
         ("-config", _) => ("Warren does not read this file; move its settings to advanced.config", REFERENCE),
-        (env_file::NAME, _) => {
-            ("Warren does not run shell code; use only lines of the form NAME=VALUE", REFERENCE)
-        }
-        (_, format) if is("log.exchange.formatter") && format != "plaintext" => {
+        (env_file::NAME, _) => (
+            "Warren does not run shell code, and reads the file only if all lines have the form NAME=VALUE",
+            REFERENCE,
+        ),
+        ("log.exchange.formatter", "json")
+            if entries.get("log.exchange").is_some_and(|it| it.value() == "true") =>
+        {
             ("Warren publishes log lines in the format of its own log, which logging.format selects", USERS)
         }
         ("default_user_tags.administrator", "false") => PERMISSIONS,
@@ -140,7 +159,7 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
                 GUIDE,
             )
         }
-        (key, check) if key.ends_with(".crl_check") && check != "false" => {
+        (key, check) if key.ends_with(".crl_check") && check != "false" && !is("log") && !is("syslog") => {
             ("Warren would accept revoked certificates", USERS)
         }
         (key, _) if key.ends_with("tcp_listen_options.ip") => {
@@ -158,8 +177,14 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
         ("mqtt.ssl_cert_client_id_from", _) => {
             ("Warren does not compare the client ID with the certificate", "docs/guides/mqtt.md")
         }
-        ("mqtt.durable_queue_type", "classic") => {
-            ("Warren always keeps persistent sessions in quorum queues", "docs/guides/mqtt.md")
+        ("mqtt.allow_anonymous", "true")
+        | ("anonymous_login_user" | "stomp.default_user" | "stomp.default_user.login", _)
+            if entry.value() != "none" && variable(ANONYMOUS_VARIABLE).is_none() =>
+        {
+            (
+                "clients without a login would be refused; admit them with WARREN_SECURITY__ANONYMOUS_USER=NAME",
+                REFERENCE,
+            )
         }
         ("stomp.default_topic_exchange", name) if name != "amq.topic" => {
             ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/guides/stomp.md")

@@ -233,10 +233,20 @@ pub(super) fn is_file(path: &Path) -> Result<bool, String> {
 }
 
 /// Returns the files `*.conf` of a folder, or the files that match a path with one `*` in its last part.
-fn additional_files(path: &Path) -> Result<Vec<PathBuf>, String> {
+///
+/// # Errors
+/// For other wildcards. Without the files that they match, the server would start with the login `guest`.
+pub(super) fn additional_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     let path = if path.is_dir() { path.join("*.conf") } else { path.to_owned() };
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let pattern = name_of(&path);
+    let (pattern, text) = (name_of(&path), path.to_string_lossy());
+    if !path.exists()
+        && (text.contains(['?', '[', '{']) || text.matches('*').count() > usize::from(pattern.contains('*')))
+    {
+        return Err(format!(
+            "cannot expand {text}: the only wildcard that Warren supports is one * in the file name"
+        ));
+    }
     let (Some(folder), Some((start, end))) = (path.parent(), pattern.split_once('*')) else {
         return Ok(Vec::from_iter(is_file(&path)?.then_some(path)));
     };

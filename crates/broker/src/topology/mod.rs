@@ -345,6 +345,12 @@ impl Topology {
             self.parameters.remove_mut(&name);
             return Ok(Outcome::of_deleted([Row::Parameter { name, value }]));
         };
+        // RabbitMQ acts on these two. If Warren only stored them, devices would publish to another vhost than intended.
+        if ["mqtt_port_to_vhost_mapping", "mqtt_default_vhosts"].contains(&name.as_str()) {
+            return Err(precondition_failed(format!(
+                "the global parameter '{name}' is not supported: let MQTT clients log in as VHOST:USER, or set mqtt.vhost"
+            )));
+        }
         let created = !self.parameters.contains_key(&name);
         self.parameters.insert_mut(name.clone(), value.clone());
         Ok(Outcome::of_put(Row::Parameter { name, value }, created))

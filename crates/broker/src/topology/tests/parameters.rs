@@ -34,3 +34,11 @@ fn deleting_a_parameter_removes_its_row_and_fails_if_it_is_missing() {
     assert!(!row(&fixture));
     assert_eq!(fixture.topology.apply(put("p", None)).unwrap_err().text, "no global parameter 'p'");
 }
+
+#[test]
+fn a_parameter_that_would_select_the_vhost_of_mqtt_clients_is_refused() {
+    for name in ["mqtt_port_to_vhost_mapping", "mqtt_default_vhosts"] {
+        let error = TestTopology::new().topology.apply(put(name, Some("{}"))).unwrap_err();
+        assert!(error.text.contains("VHOST:USER"), "{error:?}");
+    }
+}
