@@ -62,16 +62,13 @@ enum ClusterCommand {
     Forget {
         /// Name of the node
         node: String,
-        /// Remove the node even if a Raft group permanently loses its majority; the queues of that group stay
-        /// unavailable
-        #[arg(long)]
-        force: bool,
     },
     /// Lets the connected node continue alone after a majority of the nodes is permanently lost
     ///
     /// Everything that this node did not receive is lost: messages that only the other nodes have confirmed,
     /// and queues without a replica on this node. The command is refused while another node of the cluster is up. The
-    /// other nodes can join again with empty data directories, but must never start with their old data.
+    /// other nodes can join again with empty data directories, but must never start with their old data. If other
+    /// nodes still have their disks, first save their messages as docs/guides/disasters.md describes.
     ContinueAlone,
     /// Transfers the leadership of a Raft group to another member
     Transfer {
@@ -122,9 +119,9 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
             access.confirm(&format!("remove {name} from the cluster"))?;
             leave(&access.client()?, node.as_deref(), force, no_wait)?
         }
-        ClusterCommand::Forget { node, force } => {
+        ClusterCommand::Forget { node } => {
             access.confirm(&format!("remove {node} from the cluster, and delete its unreplicated queues"))?;
-            send("forget", json!({"node": node, "force": force}))?
+            send("forget", json!({"node": node}))?
         }
         ClusterCommand::ContinueAlone => {
             let loss = "remove all other nodes, and lose everything that the connected node did not receive";

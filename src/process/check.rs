@@ -45,10 +45,14 @@ pub(crate) fn run(arguments: CheckArgs) -> Result<(), CliError> {
     print_line("With --salvage:");
     report.losses.iter().for_each(|loss| print_line(&format!("  {loss}")));
     if report.losses.is_empty() {
-        print_line("  no message is lost, but acknowledged ones may be delivered again");
+        let message = if is_clustered { "unreplicated message" } else { "message" };
+        print_line(&format!("  no {message} is lost, but acknowledged ones may be delivered again"));
     }
     if is_clustered {
-        print_line("This is a node of a cluster: the other nodes have copies of its replicated queues.");
+        print_line(
+            "Replicated queues are not counted here. They lose nothing if another node has an intact replica, so check \
+             the other nodes too.",
+        );
     }
     damaged(format!("'{dir}' is damaged; nothing was changed"))
 }

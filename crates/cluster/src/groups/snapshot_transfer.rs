@@ -152,8 +152,8 @@ impl GroupTask {
                 queue,
                 group,
                 "messages of a queue are unreadable and no intact replica is reachable, so delivery stops \
-                 at the first of them: start the nodes that are down. If all replicas are damaged, make \
-                 another replica the leader with `warren cluster transfer`, or purge the queue"
+                 at the first of them: start the nodes that are down. If all replicas are damaged, see \
+                 docs/guides/disasters.md"
             );
         } else {
             tracing::error!(

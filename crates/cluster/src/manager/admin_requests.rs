@@ -27,12 +27,7 @@ pub enum AdminRequest {
     /// Moves all replicas away from a node, then removes it.
     Leave { node: String, force: bool },
     /// Removes a node that is permanently lost.
-    Forget {
-        node: String,
-        /// Also if a group then never has a majority again.
-        #[serde(default)]
-        force: bool,
-    },
+    Forget { node: String },
     /// Lets the receiving node continue alone after the others were lost for good.
     ContinueAlone,
     /// Transfers the leadership of a group to a node.

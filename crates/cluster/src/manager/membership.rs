@@ -194,7 +194,6 @@ impl<E: Environment> MemberChanges<E> {
     pub(super) async fn forget(
         &self,
         name_or_id: &str,
-        force: bool,
         status: impl Future<Output = ClusterStatus>,
     ) -> Result<AdminResponse, Rejection> {
         let (node, known) = self.local.find_node(name_or_id)?;
@@ -205,9 +204,7 @@ impl<E: Environment> MemberChanges<E> {
                 AdvisedCommand::RemoveNode { node: &known.name }.line().unwrap_or_default()
             )));
         }
-        if !force {
-            check_majorities_without(node, &known, &status.await)?;
-        }
+        check_majorities_without(node, &known, &status.await)?;
         let queues = self.local.environment.unreplicated_queues(node);
         self.propose(MetadataCommand::RemoveMember { node }).await?;
         tracing::info!(
@@ -282,8 +279,7 @@ fn check_majorities_without(
             return Err(Rejection::temporary(format!(
                 "{} cannot be removed or replaced now: group {} has no leader or needs this node for a \
                  majority. Start the nodes that are down with their data, and try again. If they are lost \
-                 for good, give up the queues of this group with `warren cluster forget --force`, or stop \
-                 all nodes but one and use: warren cluster continue-alone",
+                 for good, follow the steps for a lost majority in docs/guides/disasters.md",
                 describe_node(known),
                 group.group
             )));
@@ -295,16 +291,19 @@ fn check_majorities_without(
 /// Logs the unreplicated queues that were deleted with their node, and returns a sentence for the operator, who must declare
 /// or restore them.
 pub(super) fn report_deleted(queues: &[String]) -> String {
-    const NAMED_MAX: usize = 10;
     for queue in queues {
         tracing::warn!("{queue} is deleted, because its only node was removed from the cluster");
     }
+    name_queues("These unreplicated queues were deleted", queues)
+}
+
+/// Returns a sentence that names the first queues after `introduction`, or nothing if there are none. The caller logs all.
+pub(super) fn name_queues(introduction: &str, queues: &[String]) -> String {
+    const NAMED_MAX: usize = 10;
     let named = queues[..queues.len().min(NAMED_MAX)].join(", ");
     match queues.len() {
         0 => String::new(),
-        1..=NAMED_MAX => format!(" These unreplicated queues were deleted: {named}."),
-        count => {
-            format!(" {count} unreplicated queues were deleted, among them {named}. The log names them all.")
-        }
+        1..=NAMED_MAX => format!(" {introduction}: {named}."),
+        count => format!(" {introduction}: {named}, and {} more that the log names.", count - NAMED_MAX),
     }
 }

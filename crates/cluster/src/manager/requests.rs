@@ -99,9 +99,7 @@ impl<E: Environment> Manager<E> {
         let answer = match request {
             AdminRequest::Join(joining_node) => self.members.join(joining_node, self.status(false)).await,
             AdminRequest::Leave { node, force } => self.members.start_leave(&node, force).await,
-            AdminRequest::Forget { node, force } => {
-                self.members.forget(&node, force, self.status(false)).await
-            }
+            AdminRequest::Forget { node } => self.members.forget(&node, self.status(false)).await,
             AdminRequest::AddressesChanged { node, name, peer_address, client_address } => {
                 self.members.update_address(node, &name, peer_address, client_address).await
             }
@@ -139,7 +137,7 @@ impl<E: Environment> Manager<E> {
         };
         if !status.has_leader() {
             return AdminResponse::retry_later(format!(
-                "group {group} has no leader: a majority of its members must be up"
+                "group {group} has no leader: a majority of its replicas must be up and intact"
             ));
         }
         let name = describe_node(&known);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use warren_broker::arguments::describe_object;
 use warren_broker::ids::METADATA_GROUP;
 
 use super::local_node::LocalNode;
-use super::membership::report_deleted;
+use super::membership::{name_queues, report_deleted};
 use super::{Environment, describe_node};
 use crate::manager::admin_requests::AdminResponse;
 use crate::metadata_command::MetadataCommand;
@@ -24,7 +25,8 @@ impl<E: Environment> LocalNode<E> {
         }
         if own.is_none() || 2 * (up.len() + 1) > others.len() + 1 {
             return AdminResponse::reject(
-                "a majority of the nodes is up; to remove lost nodes, use: warren cluster forget",
+                "a majority of the nodes is up; remove lost nodes with `warren cluster forget`. If that is \
+                 refused too, follow the steps for a lost majority in docs/guides/disasters.md",
             );
         }
         if !up.is_empty() {
@@ -55,28 +57,35 @@ impl<E: Environment> LocalNode<E> {
             }
         }
         let queues = self.environment.replicated_queues();
-        let emptied = queues.iter().filter(|queue| empty_groups.contains(&queue.group)).count();
-        let names: Vec<_> = others.values().map(describe_node).collect();
-        let names = names.join(", ");
+        let emptied = queues.iter().filter(|queue| empty_groups.contains(&queue.group));
+        let emptied: Vec<_> =
+            emptied.map(|queue| describe_object("queue", &queue.name, &queue.vhost)).collect();
+        let names = others.values().map(|known| known.name.as_str()).collect::<Vec<_>>().join(", ");
         // The step cannot be undone any more, so the log must show it even if a removal below fails.
-        tracing::warn!(removed = names, emptied, "continuing alone with the data of this node");
-        let mut deleted = String::new();
+        tracing::warn!(removed = names, "continuing alone with the data of this node");
+        for queue in &emptied {
+            tracing::warn!("{queue} is empty, because it had no replica on the node that continues alone");
+        }
+        let mut deleted = Vec::new();
         for (node, known) in &others {
             let queues = self.environment.unreplicated_queues(*node);
             if let Err(problem) =
                 self.environment.propose(MetadataCommand::RemoveMember { node: *node }).await
             {
+                let deleted = report_deleted(&deleted);
                 return AdminResponse::retry_later(format!(
-                    "node '{}' is not removed yet: {problem}",
-                    known.name
+                    "{} is not removed yet: {problem}. Run the command again.{deleted}",
+                    describe_node(known)
                 ));
             }
-            deleted += &report_deleted(&queues);
+            deleted.extend(queues);
         }
         AdminResponse::Done(format!(
-            "{} continues alone. Messages and changes that it had not received are lost. {emptied} replicated \
-             queues had no replica here and are empty.{deleted} Never start {names} with their old data",
-            self.own.name
+            "{} continues alone. Messages and changes that it had not received are lost.{}{} Never start the other \
+             nodes ({names}) with their old data.",
+            self.own.name,
+            name_queues("These queues had no replica here and are now empty", &emptied),
+            report_deleted(&deleted)
         ))
     }
 }

@@ -49,7 +49,7 @@ async fn leave(State(api): State<Api>, caller: Administrator, body: Body) -> Api
 
 async fn forget(caller: Administrator, body: Body) -> ApiResult {
     body.require(&["node"])?;
-    execute(caller, ClusterCommand::Forget { node: node(&body)?, force: body.boolean("force")? }).await
+    execute(caller, ClusterCommand::Forget { node: node(&body)? }).await
 }
 
 fn node(body: &Body) -> Result<String, ApiError> {

@@ -567,7 +567,7 @@ pub(super) fn read_parts(
 fn read_part(store: &ColdStore, queue: QueueId, number: u64) -> Result<Option<Bytes>, StorageError> {
     match store.get_chunk(queue.0, number) {
         Err(error @ StorageError::Corrupt { .. }) => {
-            tracing::error!(queue = queue.0, number, %error, "cannot read messages of a queue");
+            tracing::error!(%error, "cannot read messages from the cold store");
             Ok(None)
         }
         read => read,

@@ -13,8 +13,7 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
         "{problem}"
     );
     assert!(cluster.state().members.contains_key(&3));
-    let text =
-        cluster.command(1, AdminRequest::Forget { node: "node3".to_owned(), force: false }).await.unwrap();
+    let text = cluster.command(1, AdminRequest::Forget { node: "node3".to_owned() }).await.unwrap();
     assert!(text.ends_with("These unreplicated queues were deleted: q0, q1."), "{text}");
     assert_eq!(cluster.join("node3", 33).await.unwrap().node, 4);
 }
@@ -22,14 +21,9 @@ async fn a_node_with_an_empty_disk_does_not_replace_a_member_with_unreplicated_q
 #[tokio::test(start_paused = true)]
 async fn a_node_that_a_group_needs_for_its_majority_is_neither_forgotten_nor_replaced() {
     let cluster = TestCluster::with_nodes(5).await;
-    let forget = async |node: &str| {
-        cluster.command(1, AdminRequest::Forget { node: node.to_owned(), force: false }).await
-    };
+    let forget = async |node: &str| cluster.command(1, AdminRequest::Forget { node: node.to_owned() }).await;
     let assert_refused = |problem: String| {
-        assert!(
-            problem.contains("group 1 ") && problem.ends_with("warren cluster continue-alone"),
-            "{problem}"
-        );
+        assert!(problem.contains("group 1 ") && problem.ends_with("docs/guides/disasters.md"), "{problem}");
     };
     cluster.state().groups.fill((1, BTreeSet::from([1, 2, 3]), BTreeSet::new()));
     cluster.state().groups[1].1 = BTreeSet::from([1, 4, 5]);
@@ -40,7 +34,6 @@ async fn a_node_that_a_group_needs_for_its_majority_is_neither_forgotten_nor_rep
     // A leader that has not noticed its missing majority yet reports the voters.
     cluster.state().groups[1].0 = 1;
     assert_refused(forget("node4").await.unwrap_err());
-    cluster.command(1, AdminRequest::Forget { node: "node4".to_owned(), force: true }).await.unwrap();
     assert_refused(forget("node5").await.unwrap_err());
     cluster.stop(2);
     cluster.stop(3);
@@ -53,7 +46,7 @@ async fn a_forgotten_node_detects_its_removal_when_it_returns() {
     let cluster = TestCluster::with_nodes(3).await;
     let old = KnownNodes::clone(&cluster.state().members);
     cluster.stop(3);
-    cluster.command(1, AdminRequest::Forget { node: "node3".to_owned(), force: false }).await.unwrap();
+    cluster.command(1, AdminRequest::Forget { node: "node3".to_owned() }).await.unwrap();
     // The node restarts with the metadata from before its removal.
     let back = Arc::new(Mutex::new(ClusterState {
         members: old,
@@ -130,8 +123,13 @@ async fn one_node_continues_alone_if_all_others_are_lost() {
     let problem = continue_alone().await.unwrap_err();
     assert!(problem.contains("other nodes are also up: node 'node2'"), "{problem}");
     cluster.state().down.insert(2);
+    cluster.state().groups[1] = (2, BTreeSet::from([2, 3, 4]), BTreeSet::new());
     let text = continue_alone().await.unwrap();
-    assert!(text.starts_with("node1 continues alone") && text.contains("node 'node5'"), "{text}");
+    assert!(text.contains("are now empty: queue 'q' in vhost '/'."), "{text}");
+    assert!(
+        text.starts_with("node1 continues alone") && text.contains("(node2, node3, node4, node5)"),
+        "{text}"
+    );
     assert_eq!(cluster.state().members.keys().copied().collect::<Vec<_>>(), [1]);
     cluster.settle().await;
     assert_eq!((cluster.led_groups(1), cluster.replicas(1)), (9, 9));

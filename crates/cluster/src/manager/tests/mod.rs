@@ -358,7 +358,7 @@ async fn leaving_is_rejected_if_queues_would_be_lost() {
 #[tokio::test(start_paused = true)]
 async fn only_nodes_that_are_down_can_be_forgotten() {
     let cluster = TestCluster::with_nodes(4).await;
-    let forget = AdminRequest::Forget { node: "node4".to_owned(), force: false };
+    let forget = AdminRequest::Forget { node: "node4".to_owned() };
     let problem = cluster.command(1, forget.clone()).await.unwrap_err();
     assert_eq!(problem, "node 'node4' is up; to remove it, use: warren cluster leave -- node4");
     cluster.stop(4);

@@ -128,8 +128,8 @@ pub enum ClusterCommand {
     Drain { node: Option<String>, on: bool },
     /// Moves all replicas away from a node, then removes it.
     Leave { node: String, force: bool },
-    /// Removes a node that is permanently lost; with `force` also if a group then never has a majority again.
-    Forget { node: String, force: bool },
+    /// Removes a node that is permanently lost.
+    Forget { node: String },
     /// Lets this node continue alone after the others were lost for good.
     ContinueAlone,
     /// Raises the cluster version if all nodes support a newer one.
@@ -143,7 +143,7 @@ impl ClusterCommand {
             Self::TransferLeadership { group, node } => AdminRequest::TransferLeadership { group, node },
             Self::Drain { node, on } => AdminRequest::Drain { node, on },
             Self::Leave { node, force } => AdminRequest::Leave { node, force },
-            Self::Forget { node, force } => AdminRequest::Forget { node, force },
+            Self::Forget { node } => AdminRequest::Forget { node },
             Self::ContinueAlone => AdminRequest::ContinueAlone,
             Self::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,
         }

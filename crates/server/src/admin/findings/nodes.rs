@@ -45,8 +45,8 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
         report.add(FindingKind::DamagedStorage, node(&own.name), "", || {
             let evidence = format!("The node has detected damage in {}.", count(damaged_places, "place"));
             let remedy = "Check the disk. The node's log names each damaged place and its remedy. \
-                          Replicated data is repaired from the other replicas. For unreplicated data, stop \
-                          the node and run `warren check`.";
+                          Replicated data is repaired if another replica is intact. Otherwise, follow \
+                          docs/guides/disasters.md, which uses `warren check` on the stopped node.";
             advice("Stored data is damaged.", evidence, remedy, AdvisedCommand::CheckStorage)
         });
     }
@@ -107,8 +107,13 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                     "All nodes respond, but some Raft groups have too few replicas, or too many in one \
                      zone. Groups without a leader: {leaderless}."
                 );
-                let remedy =
-                    "Wait for the cluster to finish moving replicas. If nothing changes, add a node.";
+                let remedy = match leaderless {
+                    0 => "Wait for the cluster to finish moving replicas. If nothing changes, add a node.",
+                    _ => {
+                        "If a group stays without a leader, too many of its replicas are damaged. Follow \
+                          docs/guides/disasters.md."
+                    }
+                };
                 advice(
                     "Queues have fewer replicas than they should.",
                     evidence,
@@ -206,8 +211,8 @@ fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, re
                  `warren cluster forget`."
             } else {
                 "Start the missing nodes, or repair the network. Only if their disks are permanently lost, \
-                 use `warren cluster continue-alone` on the node with the latest data. That command can \
-                 lose confirmed messages."
+                 follow the steps for `warren cluster continue-alone` in docs/guides/disasters.md. That \
+                 command can lose confirmed messages."
             };
             advice("The node does not respond.", evidence, remedy, AdvisedCommand::ClusterStatus)
         });
