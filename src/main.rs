@@ -27,7 +27,6 @@ use warren_broker::versions;
 use warren_config::{Config, EffectiveConfig, PortProtocol};
 use warren_management as management;
 use warren_management::ProcessRequest;
-use warren_management::definitions::ImportProgress;
 use warren_server::{
     DEMO_DEFINITIONS, FileLimits, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
@@ -208,6 +207,9 @@ async fn serve(
         true => vec![serde_json::from_str(DEMO_DEFINITIONS).map_err(|error| error.to_string())?],
         false => load_definitions::read(&config)?,
     };
+    if server.acts_as_rabbitmq {
+        rabbitmq::check_definitions(&config, &definitions).await?;
+    }
     let file_limits = FileLimits::acquire();
     let start_error = |error: StartError| error.to_string();
     let listeners =
@@ -222,13 +224,6 @@ async fn serve(
         let mut node = starting.await.map_err(start_error)?;
         node.set_logging(Arc::clone(&logging));
         let import = load_definitions::load(&node, &config, definitions).await;
-        if server.acts_as_rabbitmq
-            && let ImportProgress::Ended(failures) = &import
-            && let Err(refusal) = rabbitmq::check_import(failures)
-        {
-            node.stop().await?;
-            return Err(refusal);
-        }
         // The port opens last: a client that can connect finds its user and its queues.
         node.accept_clients().map_err(start_error)?;
         Ok::<_, String>((node, import))
@@ -256,9 +251,8 @@ async fn serve(
     let metrics =
         management::metrics::start(node.control(), &config, metrics.stop().await, management_threads);
     tracing::info!(data_dir = %config.node.data_dir.display(), "started");
-    let ((refuse, mut refusals), mut result) = (mpsc::channel(1), Ok(()));
     if server.acts_as_rabbitmq {
-        rabbitmq::announce_start(&node.control(), &config, import, refuse).await;
+        rabbitmq::announce_start(&node.control(), &config, import).await;
     }
     // The web UI's address is the last line on a terminal.
     let _ = logging.output.flush(FLUSH_TIMEOUT);
@@ -272,7 +266,6 @@ async fn serve(
             () = &mut input_closed => tracing::info!("standard input is closed: stopping"),
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
             _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
-            Some(refusal) = refusals.recv() => result = Err(refusal),
             Some(request) = requests.recv() => match request {
                 ProcessRequest::Stop => tracing::info!("shutdown requested through the control socket: stopping"),
                 ProcessRequest::Override(overlay, result) => {
@@ -314,7 +307,7 @@ async fn serve(
     management.stop().await;
     metrics.stop().await;
     tracing::info!("stopped");
-    result
+    Ok(())
 }
 
 /// Waits for the startup, which may read a long log or wait for other nodes. SIGTERM or SIGINT ends the

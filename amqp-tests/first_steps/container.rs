@@ -175,24 +175,32 @@ fn settings_that_warren_cannot_see_prevent_the_start() {
 }
 
 #[test]
-fn a_shovel_that_cannot_be_imported_stops_the_server() {
-    for is_cluster in [false, true] {
-        let mut container = Container::new();
-        let shovel =
-            r#"{"vhost": "/", "component": "shovel", "name": "a", "value": {"src-protocol": "amqp10"}}"#;
-        let file = container.put("defs.json", &format!(r#"{{"parameters": [{shovel}]}}"#));
-        container.put(CONF, &format!("load_definitions = {file}\n"));
-        if is_cluster {
-            container.set("WARREN_CLUSTER__BIND", "localhost:0");
-            container.set("WARREN_CLUSTER__GROUPS", "1");
-        }
-        let log = container.failure();
-        assert!(log.contains("'shovel a'") && log.contains("SETTINGS=failed_definitions "), "{log}");
-        assert!(!log.contains(STARTUP_LINE), "{log}");
-        container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", "failed_definitions");
-        container.start();
-        container.lines_with(STARTUP_LINE);
-    }
+fn a_shovel_that_cannot_be_imported_prevents_the_start() {
+    let mut container = Container::new();
+    let shovel = r#"{"vhost": "/", "component": "shovel", "name": "a", "value": {"src-protocol": "amqp10"}}"#;
+    let file = container.put("defs.json", &format!(r#"{{"parameters": [{shovel}]}}"#));
+    container.put(CONF, &format!("load_definitions = {file}\n"));
+    let error = container.refusal();
+    assert!(error.contains("'shovel a'") && error.contains("SETTINGS=failed_definitions "), "{error}");
+    container.set("WARREN_IGNORE_RABBITMQ_SETTINGS", "failed_definitions");
+    container.start();
+}
+
+#[test]
+fn correct_definitions_never_prevent_a_restart() {
+    let mut container = Container::new();
+    let definitions = serde_json::json!({
+        "_comment": "an unknown section",
+        "permissions": [{"user": "guest", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
+        "queues": [{"vhost": "/", "name": "q", "arguments": {"x-queue-type": "undefined"}}],
+    });
+    let file = container.put("defs.json", &definitions.to_string());
+    container.put(CONF, &format!("load_definitions = {file}\n"));
+    container.start();
+    container.run("rabbitmqctl delete_queue q").expect_success();
+    container.run(r#"rabbitmqctl set_vhost_limits {"max-queues":0}"#).expect_success();
+    container.start();
+    assert_eq!(container.lines_with("queue 'q' in vhost '/' failed").len(), 1);
 }
 
 #[test]

@@ -126,6 +126,7 @@ fn errors_name_the_key_of_rabbitmq_and_its_line() {
         ("quorum_queue.initial_cluster_size = 5", ["initial_cluster_size (", "cluster.replicas"]),
         ("quorum_queue.a_future_setting = 5", ["a_future_setting (", "may depend on them"]),
         ("mqtt.allow_anonymous = true", ["allow_anonymous (", "WARREN_SECURITY__ANONYMOUS_USER"]),
+        ("log.exchange = true\ndefault_vhost = shop", ["log.exchange (", "only in the vhost /"]),
         ("include rabbitmq.conf", ["line 1", "include each other"]),
         ("include missing.conf", ["line 1", "cannot find the file missing.conf"]),
         ("include */a.conf", ["/*/a.conf", "one * in the file name"]),

@@ -111,15 +111,6 @@ impl Container {
         self.log()
     }
 
-    /// Starts a server that may accept clients before it fails, and returns its log.
-    pub(crate) fn failure(&mut self) -> String {
-        self.try_start(self.command("rabbitmq-server"));
-        let status =
-            eventually("the server to end", || self.server.as_mut()?.try_wait().expect("a child of ours"));
-        assert!(!status.success());
-        self.log()
-    }
-
     fn try_start(&mut self, mut command: Command) -> bool {
         self.kill();
         let log = File::create(self.path("log")).expect("a log file");

@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: CheckArgs) -> Result<(), CliError> {
     }
     if is_clustered {
         print_line(
-            "Replicated queues are not counted here. They lose nothing if another node has an intact replica, so check \
+            "Queues with replicas on other nodes are not counted here. They lose nothing if another node has an intact replica, so check \
              the other nodes too.",
         );
     }

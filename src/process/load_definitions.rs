@@ -4,9 +4,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use tokio::task::JoinHandle;
 
 use warren_config::Config;
-use warren_management::definitions::{self, ImportProgress};
+use warren_management::definitions;
 use warren_server::Node;
 
 /// Reads the definitions before the node starts, so that an invalid file fails before a new node creates its
@@ -64,10 +65,10 @@ pub(crate) fn replace_default_user(config: &Config, files: &[Value]) -> bool {
     !config.node.is_temporary && users.any(|users| !users.is_empty())
 }
 
-/// Starts the import, and returns when the node may accept clients.
-pub(crate) async fn load(node: &Node, config: &Config, files: Vec<Value>) -> ImportProgress {
+/// Starts the import, and returns when the node may accept clients: with the task, if the import continues.
+pub(crate) async fn load(node: &Node, config: &Config, files: Vec<Value>) -> Option<JoinHandle<()>> {
     if files.is_empty() {
-        return ImportProgress::Ended(Vec::new());
+        return None;
     }
     definitions::import_at_start(node.control(), files, config).await
 }

@@ -287,7 +287,7 @@ impl Run {
             }
             // An earlier request may have succeeded, or the node has lost its disk again before it could join.
             Some((_, body))
-                if body["reason"].as_str().is_some_and(|text| text.starts_with("no node has")) => {}
+                if body["reason"].as_str().is_some_and(|text| text.starts_with("no node is named")) => {}
             response => return Err(format!("{response:?}")),
         }
         self.faults.is_disk_lost = false;

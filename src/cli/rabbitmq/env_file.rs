@@ -98,10 +98,15 @@ fn full_name(name: &str) -> String {
 fn assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.trim_start_matches("export ").split_once('=')?;
     let value = value.trim().trim_end_matches(';');
-    let unquoted = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
-    let is_one_word =
-        !value.contains([' ', '\t', ';']) || value.starts_with(['$', '`']) || value.contains("$(");
-    let value = unquoted('"').or_else(|| unquoted('\'')).or_else(|| is_one_word.then_some(value))?;
+    // A shell would remove the quotes in `"a"b`, and expand `~`. Values with `$` are refused when they are taken.
+    let unquoted = |quote| {
+        let inner = value.strip_prefix(quote)?.strip_suffix(quote)?;
+        (!inner.replace("\\\"", "").contains(quote)).then_some(inner)
+    };
+    let is_literal = !value.contains([' ', '\t', ';', '"', '\'', '\\']) && !value.starts_with('~');
+    let is_computed = value.starts_with('$') || value.contains('`') || value.contains("$(");
+    let value =
+        unquoted('"').or_else(|| unquoted('\'')).or_else(|| (is_literal || is_computed).then_some(value))?;
     name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_').then_some((name, value))
 }
 
@@ -127,7 +132,16 @@ mod tests {
         let file = EnvFile::parse(plain);
         assert_eq!(Vec::from_iter(file.assignments.values()), ["b c", "f", "i@$(hostname -s)"]);
         assert_eq!(file.first_shell_line, None);
-        for line in [". /etc/other.sh", "if true; then", "A=b; C=d", "export A=b C=d", "A=\"-rabbit \\"] {
+        for line in [
+            ". /etc/other.sh",
+            "if true; then",
+            "A=b; C=d",
+            "export A=b C=d",
+            "A=~/b",
+            "A=\"b\"c",
+            r"A='b'\''c'",
+            "A=\"-rabbit \\",
+        ] {
             assert_eq!(EnvFile::parse(&format!("{plain}{line}")).first_shell_line, Some(9), "{line}");
         }
     }

@@ -10,6 +10,7 @@
 //! - `sources`: finds RabbitMQ's files and reads its variables; `conf`: the format of `rabbitmq.conf`
 //! - `erlang`, `erlang_settings`: the format of `advanced.config`; `env_file`: values of variables from `rabbitmq-env.conf`
 //! - `translate`: Warren's settings for RabbitMQ's; `harmless`: those that may be ignored; `refusals`: all others
+//! - `definitions`: refuses a definitions file that Warren cannot import completely
 //! - `data_dir`: the place of the data and its owner; `node_name`: RabbitMQ's name for this node
 //! - `detached`: the server in the background; `expected_files`: files of RabbitMQ for which scripts look
 //! - `ctl`: `rabbitmqctl` and the tools like it; `equivalents`: hints for their other commands
@@ -18,6 +19,7 @@
 mod conf;
 mod ctl;
 mod data_dir;
+mod definitions;
 mod detached;
 mod env_file;
 mod equivalents;
@@ -34,9 +36,8 @@ mod translate;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use warren_config::{Config, LogFormat, Overlay};
-use warren_management::definitions::ImportProgress;
 use warren_server::Control;
 
 use super::error::CliError;
@@ -44,7 +45,7 @@ use super::output::print_progress;
 use crate::process::settings::{self, ServerArgs};
 use conf::Entries;
 use data_dir::DataDir;
-pub(crate) use refusals::check_import;
+pub(crate) use definitions::check as check_definitions;
 use sources::Sources;
 use translate::Translation;
 
@@ -184,15 +185,9 @@ pub(crate) fn warn_about_ignored_settings(acts_as_rabbitmq: bool) {
     }
 }
 
-/// Writes the line for which Testcontainers and many scripts wait. The node must accept clients already. If the
-/// import of the definitions is still running, the line follows its end. If that import fails, `refuse` gets the error
-/// with which the process must stop instead.
-pub(crate) async fn announce_start(
-    control: &Control,
-    config: &Config,
-    import: ImportProgress,
-    refuse: mpsc::Sender<String>,
-) {
+/// Writes the line for which Testcontainers and many scripts wait. The node must accept clients already. `import` is
+/// the task that still imports the definitions; the line follows its end.
+pub(crate) async fn announce_start(control: &Control, config: &Config, import: Option<JoinHandle<()>>) {
     let is_guest_remote = !config.security.loopback_users.iter().any(|user| user == "guest");
     let (control, format) = (control.clone(), config.logging.format);
     let announce = async move {
@@ -212,12 +207,10 @@ pub(crate) async fn announce_start(
             }
         });
     };
-    let ImportProgress::Running(import) = import else { return announce.await };
+    let Some(import) = import else { return announce.await };
     tokio::spawn(async move {
-        let Ok(failures) = import.await else { return };
-        match check_import(&failures) {
-            Ok(()) => announce.await,
-            Err(refusal) => _ = refuse.send(refusal).await,
+        if import.await.is_ok() {
+            announce.await;
         }
     });
 }

@@ -27,8 +27,6 @@ const PERMISSIONS: (&str, &str) = (
     GUIDE,
 );
 
-/// The name under which the operator waives the objects of the definitions that Warren cannot import.
-const FAILED_DEFINITIONS: &str = "failed_definitions";
 /// The variable that admits clients without a login.
 const ANONYMOUS_VARIABLE: &str = "WARREN_SECURITY__ANONYMOUS_USER";
 
@@ -71,17 +69,6 @@ pub(super) fn check_untranslated(entries: &Entries) -> Result<(), String> {
          to start without them. See {REFERENCE}",
         refused.iter().map(|entry| entry.describe()).collect::<Vec<_>>().join(", "),
         waiver(&refused.into_iter().map(family).collect::<Vec<_>>())
-    ))
-}
-
-/// Fails if objects of the definitions could not be imported, unless that is waived. RabbitMQ does not start then either.
-pub(crate) fn check_import(failures: &[String]) -> Result<(), String> {
-    let Some(first) = failures.first().filter(|_| !is_waived(FAILED_DEFINITIONS)) else { return Ok(()) };
-    let more = if failures.len() > 1 { " The log lists further failures." } else { "" };
-    Err(format!(
-        "the definitions could not be imported completely: {first}.{more} Correct the definitions, or set {} to start \
-         without the failed objects. See {REFERENCE}",
-        waiver(&[FAILED_DEFINITIONS])
     ))
 }
 
@@ -185,6 +172,14 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
                 "clients without a login would be refused; admit them with WARREN_SECURITY__ANONYMOUS_USER=NAME",
                 REFERENCE,
             )
+        }
+        ("mqtt.allow_anonymous", "false") | ("anonymous_login_user", "none")
+            if variable(ANONYMOUS_VARIABLE).is_some() =>
+        {
+            ("WARREN_SECURITY__ANONYMOUS_USER admits clients without a login in all protocols", REFERENCE)
+        }
+        ("log.exchange", "true") if entries.get("default_vhost").is_some_and(|it| it.value() != "/") => {
+            ("Warren publishes its log only in the vhost /, and not in the default vhost", USERS)
         }
         ("stomp.default_topic_exchange", name) if name != "amq.topic" => {
             ("Warren sends /topic/KEY to amq.topic; use /exchange/NAME/KEY", "docs/guides/stomp.md")

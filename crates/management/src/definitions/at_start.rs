@@ -25,38 +25,30 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The global parameter with the hash of the files of the last complete import. RabbitMQ uses the same name.
 const HASH_PARAMETER: &str = "imported_definition_hash";
 
-/// The state of the import when the node may accept clients. Its result describes each object or file that has failed.
-#[derive(Debug)]
-pub enum ImportProgress {
-    /// The import has ended.
-    Ended(Vec<String>),
-    /// The import waits for a majority or for disk space.
-    Running(JoinHandle<Vec<String>>),
-}
-
-/// Imports the files and logs the results. Returns as soon as the node may accept clients. A node of a cluster may start long before the others, and accepts clients at once.
+/// Imports the files and logs the results. Returns as soon as the node may accept clients, with the task of the import
+/// unless that has ended. A node of a cluster may start long before the others, and accepts clients at once.
 #[expect(clippy::disallowed_methods, reason = "the import may wait while the node serves clients")]
-pub async fn import_at_start(control: Control, files: Vec<Value>, config: &Config) -> ImportProgress {
+pub async fn import_at_start(control: Control, files: Vec<Value>, config: &Config) -> Option<JoinHandle<()>> {
     let hash = config.skips_unchanged_definitions.then(|| hash_of(&files));
     let report = ImportReport::default();
-    let mut import = StartImport { control, hash, file_errors: Vec::new(), postponed: Vec::new(), report };
+    let mut import = StartImport { control, hash, has_failed: false, postponed: Vec::new(), report };
     if config.cluster.is_some() {
-        return ImportProgress::Running(task::spawn(async move {
-            if import.may_skip().await {
-                return Vec::new();
+        return Some(task::spawn(async move {
+            if !import.may_skip().await {
+                import.import_files(files).await;
+                import.finish().await;
             }
-            import.import_files(files).await;
-            import.finish().await
         }));
     }
     if import.may_skip().await {
-        return ImportProgress::Ended(Vec::new());
+        return None;
     }
     import.import_files(files).await;
     if import.postponed.is_empty() {
-        return ImportProgress::Ended(import.finish().await);
+        import.finish().await;
+        return None;
     }
-    ImportProgress::Running(task::spawn(import.finish()))
+    Some(task::spawn(import.finish()))
 }
 
 /// Returns the value of [`HASH_PARAMETER`] for these files, which is a string in JSON.
@@ -68,8 +60,8 @@ pub(super) struct StartImport {
     control: Control,
     /// The hash to store at the end, so that the next start can skip these files.
     hash: Option<String>,
-    /// The errors of files that could not be imported at all.
-    file_errors: Vec<String>,
+    /// A whole file could not be imported.
+    has_failed: bool,
     /// Batches of additions in the order of the files, each with its kind of objects.
     postponed: Vec<(&'static str, Vec<ImportStep>)>,
     report: ImportReport,
@@ -99,8 +91,8 @@ impl StartImport {
             match import_to(Target::Start(self), &file, None, None).await {
                 Ok(report) => report.objects.into_iter().for_each(|object| self.record(object)),
                 Err(error) => {
+                    self.has_failed = true;
                     tracing::error!(error, "importing the definitions failed");
-                    self.file_errors.push(error);
                 }
             }
         }
@@ -135,25 +127,22 @@ impl StartImport {
         reported
     }
 
-    async fn finish(mut self) -> Vec<String> {
+    async fn finish(mut self) {
         for (kind, steps) in std::mem::take(&mut self.postponed) {
             let apply = |step| repeat(self.control.clone(), step, |_, _| false);
             for (result, step) in apply_concurrently(steps, apply).await {
                 self.record(report_step(kind, result, step));
             }
         }
-        let mut failures = self.file_errors;
-        failures.extend(self.report.failed().map(ToString::to_string));
         if self.hash.is_some() {
             // A failure removes the previous hash, or a return to the previous files would be skipped.
-            let value = self.hash.filter(|_| failures.is_empty());
+            let value = self.hash.filter(|_| !self.has_failed && self.report.counts.failed == 0);
             let command = Command::PutParameter { name: HASH_PARAMETER.to_owned(), value };
             // Without the hash, the next start only repeats the import.
             let _ =
                 repeat(self.control, ImportStep::new(None, HASH_PARAMETER).with(command), |_, _| false).await;
         }
         tracing::info!(counts = %json!(self.report.counts), "definitions imported");
-        failures
     }
 
     fn record(&mut self, object: ReportedObject) {

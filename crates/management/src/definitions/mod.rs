@@ -27,7 +27,7 @@ mod updates;
 mod users;
 mod vhosts;
 
-pub use at_start::{ImportProgress, import_at_start};
+pub use at_start::import_at_start;
 pub use boundary::Boundary;
 pub(crate) use export::{export, parameters_with_passwords};
 pub use export::{export_with_passwords, limits_parameter, policy_parameter, vhost_parameter};

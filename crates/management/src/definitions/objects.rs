@@ -38,7 +38,12 @@ pub(super) fn exchange(fields: &Fields<'_>, context: Context<'_>) -> Result<Impo
 
 pub(super) fn queue(fields: &Fields<'_>, context: Context<'_>) -> Result<ImportStep, String> {
     let (vhost, name) = (fields.vhost(context)?, fields.required("name")?.to_owned());
-    let mut arguments = table_from_json(fields.get("arguments").unwrap_or(&Value::Null))?;
+    let mut arguments = fields.get("arguments").cloned().unwrap_or_default();
+    if let Some(arguments) = arguments.as_object_mut() {
+        // RabbitMQ exports the type `undefined` for some classic queues.
+        arguments.retain(|key, value| key != QUEUE_TYPE || value != "undefined");
+    }
+    let mut arguments = table_from_json(&arguments)?;
     // Since 3.13, RabbitMQ writes the type into a separate field. It overrides the default type of the
     // virtual host.
     let is_default_type = |kind: &&str| *kind == "classic" && !context.typed_vhosts.contains(&vhost);
