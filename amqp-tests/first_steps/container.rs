@@ -192,10 +192,13 @@ fn correct_definitions_never_prevent_a_restart() {
     let definitions = serde_json::json!({
         "_comment": "an unknown section",
         "permissions": [{"user": "guest", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
-        "queues": [{"vhost": "/", "name": "q", "arguments": {"x-queue-type": "undefined"}}],
+        "queues": [
+            {"vhost": "/", "name": "q", "arguments": {"x-queue-type": "undefined"}},
+            {"vhost": "/", "name": "quorum-by-default", "arguments": {"x-quorum-initial-group-size": 1}},
+        ],
     });
     let file = container.put("defs.json", &definitions.to_string());
-    container.put(CONF, &format!("load_definitions = {file}\n"));
+    container.put(CONF, &format!("load_definitions = {file}\ndefault_queue_type = quorum\n"));
     container.start();
     container.run("rabbitmqctl delete_queue q").expect_success();
     container.run(r#"rabbitmqctl set_vhost_limits {"max-queues":0}"#).expect_success();

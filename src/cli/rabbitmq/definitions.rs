@@ -28,8 +28,11 @@ pub(crate) async fn check(config: &Config, files: &[Value]) -> Result<(), String
     });
     let empty = Topology::restore(MailboxLayout::single_node(1), std::iter::empty());
     let mut topology = empty.map_err(|error| error.to_string())?;
-    for file in std::iter::once(&defaults).chain(files) {
-        let report = dry_run(&mut topology, file, None).await?;
+    for mut file in std::iter::once(defaults).chain(files.iter().cloned()) {
+        if let Some(queue_type) = config.node.default_queue_type {
+            set_default_queue_type(&mut file, queue_type);
+        }
+        let report = dry_run(&mut topology, &file, None).await?;
         // RabbitMQ ignores unknown sections too, so people use them for comments.
         if let Some(failure) = report.failed().find(|object| object.kind != "section") {
             return Err(format!(
@@ -40,4 +43,15 @@ pub(crate) async fn check(config: &Config, files: &[Value]) -> Result<(), String
         }
     }
     Ok(())
+}
+
+/// Gives the configured queue type to each vhost that has none, as a running node does when it creates the vhost.
+fn set_default_queue_type(file: &mut Value, queue_type: &str) {
+    const KEY: &str = "default_queue_type";
+    let has_type = |fields: &Value| fields[KEY].as_str().is_some_and(|name| name != "undefined");
+    for vhost in file.get_mut("vhosts").and_then(Value::as_array_mut).into_iter().flatten() {
+        if vhost.is_object() && !has_type(vhost) && !has_type(&vhost["metadata"]) {
+            vhost[KEY] = queue_type.into();
+        }
+    }
 }
