@@ -563,11 +563,16 @@ impl Generator {
                 Op::Job { node, action, from, to, key_bytes: self.random.pick(&edges::NAME_BYTES) }
             }
             "retry undeliverable" => Op::RetryUndeliverable { node },
-            // Shovels in a circle would never rest. Workers of a partition are refused beside a shovel, which has no index.
+            // Shovels in a circle would never rest, and neither would a shovel whose destination dead-letters into its
+            // source. Workers of a partition are refused beside a shovel, which has no index.
             "shovels" => {
                 let (from, to) = (queue.min(other), queue.max(other));
                 let source = &self.setup.queues[from];
-                if from == to || source.kind == QueueType::Stream || source.partition_index().is_some() {
+                let queues = &self.setup.queues;
+                let targets =
+                    std::iter::successors(Some(to), |queue| queues.get(*queue)?.dead_letter_target());
+                let is_circle = targets.take(queues.len()).any(|target| target == from);
+                if is_circle || source.kind == QueueType::Stream || source.partition_index().is_some() {
                     return Vec::new();
                 }
                 Op::Shovel { node, from, to, is_on }
