@@ -206,17 +206,27 @@ pip_install() {
     echo "$wanted" >"$stamp"
 }
 
-# Runs Biome, the formatter and linter of the web UI, with these arguments. Installs it with npm first.
+# Installs the npm packages after $1, each given as NAME@VERSION, in the folder $1, unless they are there.
+npm_install() {
+    [ "$(cat "$1/installed" 2>/dev/null)" != "${*:2}" ] || return 0
+    command -v npm >/dev/null || install_packages npm
+    say "installing ${*:2} in $1"
+    mkdir -p "$1"
+    npm install --silent --no-audit --no-fund --prefix "$1" "${@:2}" || fail "npm could not install ${*:2}"
+    echo "${*:2}" >"$1/installed"
+}
+
+# Installs Biome, the formatter and linter of JavaScript and CSS, and sets WARREN_BIOME to its program.
+ensure_biome() {
+    local version=2.6.13
+    npm_install "$WARREN_CACHE/biome-$version" "@biomejs/biome@$version"
+    WARREN_BIOME=$WARREN_CACHE/biome-$version/node_modules/.bin/biome
+}
+
+# Runs Biome on the web UI with these arguments.
 run_biome() {
-    local version=2.6.13 folder
-    folder=$WARREN_CACHE/biome-$version
-    if [ ! -x "$folder/node_modules/.bin/biome" ]; then
-        command -v npm >/dev/null || install_packages npm
-        say "installing Biome $version in $folder"
-        mkdir -p "$folder"
-        npm install --silent --no-audit --no-fund --prefix "$folder" "@biomejs/biome@$version" || fail "npm could not install Biome"
-    fi
-    (cd crates/management/src/ui && "$folder/node_modules/.bin/biome" "$@")
+    ensure_biome
+    (cd crates/management/src/ui && "$WARREN_BIOME" "$@")
 }
 
 # Starts the built broker on free ports, with data and log in the folder $1, and waits until it is listening. Sets broker
