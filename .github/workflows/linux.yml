@@ -37,11 +37,15 @@ jobs:
     container:
       image: rust:1.100.1-bookworm
       options: --privileged --init --shm-size 2g
-    timeout-minutes: 150
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The long tests take the released commits from the history.
+          fetch-depth: 0
+      # The checkout belongs to the runner's user, so git would refuse it to the container's root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/download-artifact@v4
         with:
           name: files-linux-${{ inputs.architecture }}

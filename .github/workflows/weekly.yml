@@ -29,6 +29,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The long tests take the released commits from the history.
+          fetch-depth: 0
+      # The checkout belongs to the runner's user, so git would refuse it to the container's root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
       - run: scripts/release tools
       - run: ${{ matrix.command }}
