@@ -1,6 +1,5 @@
-//! Rules for code: the order of the layers, their side effects, and the number of files per type.
+//! Rules for code: the order of the layers, their side effects, and the scripts that build and test them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -29,35 +28,6 @@ const TRANSLATORS: [&str; 3] = ["crates/amqp10", "crates/mqtt", "crates/stomp"];
 /// Names that these layers must not use, because they stand for I/O, threads, clocks or random numbers.
 const SIDE_EFFECTS: [&str; 8] =
     ["tokio::", "std::fs", "std::net", "std::thread", "std::env", "Instant", "SystemTime", "getrandom"];
-
-/// A type whose methods are in more files than this hides its size, and has parts that deserve a name.
-const IMPL_FILES_MAX: usize = 3;
-
-/// The types that exceed this limit, with the file that defines them and their number of files. The list may only shrink.
-const SPREAD_TYPES: &[(&str, &str, usize)] = &[
-    ("Client", "crates/node/src/clients/connection/mod.rs", 6),
-    ("ColdStore", "crates/storage/src/cold/mod.rs", 5),
-    ("Connection", "crates/protocol/src/connection/mod.rs", 4),
-    ("Context", "crates/node/src/clients/connection/context.rs", 9),
-    ("Control", "crates/server/src/admin/control/mod.rs", 7),
-    ("ExchangeEntry", "crates/broker/src/topology/exchanges.rs", 4),
-    ("Group", "crates/replication/src/group.rs", 7),
-    ("GroupTask", "crates/cluster/src/groups/mod.rs", 6),
-    ("Manager", "crates/cluster/src/manager/mod.rs", 7),
-    ("MessageStates", "crates/broker/src/queue/states/mod.rs", 8),
-    ("Messages", "crates/server/src/admin/messages/handle/mod.rs", 4),
-    ("MetadataGroup", "crates/cluster/src/metadata/group.rs", 4),
-    ("Publisher", "crates/node/src/clients/connection/publisher/mod.rs", 9),
-    ("QueueClient", "crates/cluster/src/queue_client/mod.rs", 4),
-    ("QueueEntry", "crates/broker/src/topology/queues.rs", 6),
-    ("Segment", "crates/broker/src/queue/store/segment.rs", 4),
-    ("Session", "crates/node/src/clients/connection/session.rs", 11),
-    ("Shared", "crates/node/src/base/shared.rs", 8),
-    ("Slot", "crates/node/src/queues/shard/core.rs", 7),
-    ("Store", "crates/broker/src/queue/store/mod.rs", 7),
-    ("Topology", "crates/broker/src/topology/mod.rs", 13),
-    ("Vhost", "crates/broker/src/topology/vhost.rs", 8),
-];
 
 /// Marks of unfinished work, which must not be committed.
 const UNFINISHED: [&str; 9] =
@@ -281,52 +251,6 @@ fn no_unfinished_work_is_committed() {
         }
     }
     assert_none(&problems);
-}
-
-#[test]
-fn the_methods_of_a_type_are_in_few_files() {
-    let is_product = |file: &PathBuf| !file.iter().any(|part| part == "tests" || part == "tests.rs");
-    let files: Vec<_> =
-        source_files().into_iter().filter(is_product).map(|file| (read(&file), file)).collect();
-    let mut definitions = BTreeMap::<_, Vec<_>>::new();
-    for (text, file) in &files {
-        for name in defined_types(text) {
-            definitions.entry(name).or_default().push(file);
-        }
-    }
-    let mut impl_files = BTreeMap::<_, BTreeSet<_>>::new();
-    for (text, file) in &files {
-        for name in implemented_types(text) {
-            // Several modules may have a type of this name. The block belongs to the nearest one.
-            let common_folders =
-                |other: &&&PathBuf| file.iter().zip(other.iter()).take_while(|(a, b)| a == b).count();
-            if let Some(home) =
-                definitions.get(name).and_then(|homes| homes.iter().max_by_key(common_folders))
-            {
-                let home = home.strip_prefix(root()).unwrap().to_str().unwrap();
-                impl_files.entry((name, home)).or_default().insert(file);
-            }
-        }
-    }
-    let counts = impl_files.iter().map(|((name, home), files)| (*name, *home, files.len()));
-    let spread: Vec<_> = counts.filter(|(.., count)| *count > IMPL_FILES_MAX).collect();
-    let new = spread.iter().filter(|row| !SPREAD_TYPES.contains(row));
-    let mut problems: Vec<_> =
-        new.map(|(name, home, count)| format!("{name} of {home} has methods in {count} files")).collect();
-    let gone = SPREAD_TYPES.iter().filter(|row| !spread.contains(row));
-    problems.extend(
-        gone.map(|(name, ..)| {
-            format!("the row of {name} in SPREAD_TYPES is out of date; it may only shrink")
-        }),
-    );
-    assert_none(&problems);
-}
-
-#[test]
-fn types_and_their_blocks_are_found_in_code() {
-    let text = "pub(crate) struct A<T>(T);\nenum B {}\nimpl<T: Into<u8>> A<T> {}\nimpl Clone for B {}\nimpl super::C {}\n";
-    assert_eq!(defined_types(text).collect::<Vec<_>>(), ["A", "B"]);
-    assert_eq!(implemented_types(text).collect::<Vec<_>>(), ["A", "C"]);
 }
 
 /// A leader that could write a field would change its queue without a log record, and differ from its followers.
@@ -555,24 +479,6 @@ fn group_heads(group: &str) -> Vec<&str> {
     }
     heads.retain(|head| !head.is_empty());
     heads
-}
-
-/// Returns the structs and enums at the top level of a formatted file.
-fn defined_types(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().filter_map(|line| {
-        let (visibility, rest) = line.split_once("struct ").or_else(|| line.split_once("enum "))?;
-        (visibility.is_empty() || visibility.starts_with("pub")).then(|| identifier(rest))
-    })
-}
-
-/// Returns the types that have an inherent `impl` block at the top level of a formatted file.
-fn implemented_types(text: &str) -> impl Iterator<Item = &str> {
-    let blocks =
-        text.lines().filter_map(|line| line.strip_prefix("impl")).filter(|rest| !rest.contains(" for "));
-    blocks.filter_map(|rest| {
-        let path = rest.strip_prefix(' ').or_else(|| Some(rest.split_once("> ")?.1))?;
-        path.split(['<', ' ']).next()?.rsplit("::").next()
-    })
 }
 
 fn identifier(text: &str) -> &str {

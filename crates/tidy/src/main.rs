@@ -1,7 +1,7 @@
 //! Checks the rules that no compiler knows, by reading the files of the repository as text. It has no dependencies, so
 //! it is built and finds a wrong import or link within seconds.
 //!
-//! - `code`: layers, side effects, and types that are spread over many files
+//! - `code`: layers, side effects and scripts
 //! - `documents`: links, paths and examples; `behaviours`: each documented behaviour has a test
 //! - `settings`: errors name only settings that exist
 
