@@ -37,6 +37,8 @@ def test_a_release_after_its_candidate_has_one_version_and_announces_its_downloa
     assert all((crate["version"] == "9.0.0") == ("source" not in crate) for crate in locked)
     assert "\nversion: 9.0.0\n" in (checkout / "deploy/helm/Chart.yaml").read_text()
     assert re.fullmatch(r"## 9\.0\.0 \([\d-]{10}\)\n", (checkout / "CHANGELOG.md").read_text())
+    installing = (checkout / "docs/guides/installing.md").read_text()
+    assert "cargo install --locked --git https://github.com/Example/warren warren\n" in installing and "`URL`" not in installing
     pages = [checkout / "README.md", *checkout.glob("docs/guides/*.md"), *checkout.glob("docs/tutorials/*.md")]
     assert [page.name for page in pages if re.search(UNPUBLISHED, page.read_text())] == []
 
