@@ -3,6 +3,7 @@
 //!
 //! - `code`: layers, side effects and scripts
 //! - `documents`: links, paths and examples; `behaviours`: each documented behaviour has a test
+//! - `released`: the golden files of released formats never change
 //! - `settings`: errors name only settings that exist
 
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
@@ -11,4 +12,5 @@ mod behaviours;
 mod code;
 mod documents;
 mod files;
+mod released;
 mod settings;
