@@ -4,6 +4,8 @@
 # these lists, so a new crate or file is tested there without being named.
 QUICK_CRATES=(warren-broker warren-protocol)
 QUICK_PYTHON=(amqp-tests/python/test_{reliable_service,tutorials,confirms,consuming,delays,errors,mistakes,reply_to}.py)
+# These long tests get a phase of their own, because they start several workers themselves.
+RELEASED_EXAMPLES=amqp-tests/python/test_released_examples.py
 
 # This test records the answers of a real RabbitMQ, with which the others compare; scripts/conformance runs it.
 selection=(--skip differential::rabbitmq_gives_the_recorded_answers)
@@ -80,7 +82,11 @@ test_python() { run_pytest $((2 * cores)) "$@"; }
 
 test_quick_python() { test_python -m "not measurement" "${QUICK_PYTHON[@]}"; }
 
-test_other_python() { test_python -m "not measurement" amqp-tests/python "${QUICK_PYTHON[@]/#/--ignore=}"; }
+test_other_python() {
+    test_python -m "not measurement" amqp-tests/python "${QUICK_PYTHON[@]/#/--ignore=}" --ignore="$RELEASED_EXAMPLES"
+}
+
+test_released_examples() { run_pytest 1 "$RELEASED_EXAMPLES"; }
 
 test_web_ui() {
     if find_browser; then
