@@ -28,7 +28,7 @@ use warren_config::{Config, EffectiveConfig, PortProtocol};
 use warren_management as management;
 use warren_management::ProcessRequest;
 use warren_server::{
-    DEMO_DEFINITIONS, FileLimits, HttpListeners, Logging, Node, StartError, start_demo_traffic,
+    DEMO_DEFINITIONS, FileLimits, HttpListener, HttpListeners, Logging, Node, StartError, start_demo_traffic,
 };
 
 use cli::{CliError, print_line, print_warning, rabbitmq, terminal};
@@ -195,8 +195,10 @@ async fn serve(
     restarts: &mut bool,
 ) -> Result<(), String> {
     let signal_error = |error: std::io::Error| format!("cannot listen for signals: {error}");
-    let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
+    let mut signals = StopSignals {
+        terminate: signal(SignalKind::terminate()).map_err(signal_error)?,
+        interrupt: signal(SignalKind::interrupt()).map_err(signal_error)?,
+    };
     let mut hangup = signal(SignalKind::hangup()).map_err(signal_error)?;
     // After the signals are caught, so that none of them leaves the directory behind.
     let _directory = temporary::Directory::create(&config)?;
@@ -216,25 +218,53 @@ async fn serve(
         HttpListeners::open(&config, tls.as_ref(), file_limits).map_err(|error| error.to_string())?;
     listeners.write_addresses(&mut config);
     let unavailable = |listeners| management::start_unavailable(listeners, management_threads);
-    let (management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));
+    let (mut management, metrics) = (unavailable(listeners.management), unavailable(listeners.metrics));
+    let effective = Arc::new(ArcSwap::from_pointee(effective));
+    let starting = Node::start(config.clone(), server.salvage, tls.clone(), file_limits);
+    let mut node =
+        wait_for_start(starting, is_temporary, &mut signals, &logging).await.map_err(start_error)?;
+    node.set_logging(Arc::clone(&logging));
+    if node.needs_conversion() {
+        systemd::status("converting the data of an earlier release; see `warren cluster status`");
+        let serve = |listeners| {
+            let effective = Arc::clone(&effective);
+            management::start_for_conversion(
+                node.control(),
+                &config,
+                effective,
+                listeners,
+                management_threads,
+            )
+        };
+        let control_socket = HttpListener::control_socket(&config.node.data_dir, file_limits);
+        let (control_socket, api) = (serve(Vec::from_iter(control_socket)), serve(management.stop().await));
+        // This wait can take hours, and ends with a clean stop: the operator may then copy the data directory.
+        let converted = tokio::select! {
+            biased;
+            () = node.stopped() => None,
+            signal = signals.stop() => {
+                tracing::info!("{signal}: stopping before the data is converted");
+                None
+            }
+            converted = systemd::extend_start_timeout(node.convert()) => Some(converted),
+        };
+        control_socket.stop().await;
+        management = unavailable(api.stop().await);
+        if !matches!(converted, Some(Ok(()))) {
+            *restarts = warren_server::is_repair_due(&config.node.data_dir);
+            node.stop().await?;
+            return converted.unwrap_or(Ok(())).map_err(start_error);
+        }
+    }
     let skips_default_user = load_definitions::replace_default_user(&config, &definitions);
-    let starting = async {
-        let starting =
-            Node::start(config.clone(), server.salvage, tls.clone(), file_limits, skips_default_user);
-        let mut node = starting.await.map_err(start_error)?;
-        node.set_logging(Arc::clone(&logging));
+    let preparing = async {
+        node.prepare(skips_default_user).await?;
         let import = load_definitions::load(&node, &config, definitions).await;
         // The port opens last: a client that can connect finds its user and its queues.
-        node.accept_clients().map_err(start_error)?;
-        Ok::<_, String>((node, import))
+        node.accept_clients().map(|()| import)
     };
-    let starting = Box::pin(systemd::extend_start_timeout(starting));
-    let (node, import) = match is_temporary {
-        // The start of a temporary broker is short, and an exit in the middle would not delete the directory.
-        true => starting.await?,
-        false => exit_on_signal(starting, &mut terminate, &mut interrupt, &logging).await?,
-    };
-    let effective = Arc::new(ArcSwap::from_pointee(effective));
+    let import =
+        wait_for_start(preparing, is_temporary, &mut signals, &logging).await.map_err(start_error)?;
     let (process, mut requests) = mpsc::channel(1);
     // A server of its own, because it must end before the node unlocks the data directory.
     let control_socket = management::start_local(
@@ -264,8 +294,7 @@ async fn serve(
     loop {
         tokio::select! {
             () = &mut input_closed => tracing::info!("standard input is closed: stopping"),
-            _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
-            _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
+            signal = signals.stop() => tracing::info!("{signal}: stopping"),
             Some(request) = requests.recv() => match request {
                 ProcessRequest::Stop => tracing::info!("shutdown requested through the control socket: stopping"),
                 ProcessRequest::Override(overlay, result) => {
@@ -310,19 +339,33 @@ async fn serve(
     Ok(())
 }
 
-/// Waits for the startup, which may read a long log or wait for other nodes. SIGTERM or SIGINT ends the
-/// process.
-async fn exit_on_signal<T>(
-    starting: impl Future<Output = T>,
-    terminate: &mut Signal,
-    interrupt: &mut Signal,
+struct StopSignals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl StopSignals {
+    /// Waits for SIGTERM or SIGINT, and returns its name.
+    async fn stop(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.interrupt.recv() => "SIGINT",
+        }
+    }
+}
+
+/// Waits for a step of the startup, which may read a long log or wait for other nodes. SIGTERM or SIGINT ends the
+/// process. Not so for a temporary broker: its start is short, and an exit in the middle would not delete the directory.
+async fn wait_for_start<T>(
+    step: impl Future<Output = T>,
+    is_temporary: bool,
+    signals: &mut StopSignals,
     logging: &Logging,
 ) -> T {
-    let mut starting = Box::pin(starting);
+    let mut starting = Box::pin(systemd::extend_start_timeout(step));
     let signal = tokio::select! {
         started = starting.as_mut() => return started,
-        _ = terminate.recv() => "SIGTERM",
-        _ = interrupt.recv() => "SIGINT",
+        signal = signals.stop(), if !is_temporary => signal,
     };
     tracing::info!("{signal}: stopping during startup");
     let _ = logging.output.flush(FLUSH_TIMEOUT);

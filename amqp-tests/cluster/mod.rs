@@ -12,7 +12,7 @@
 //! - `members`: nodes that create, join and return to a cluster
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
 //! - `panics`: planted bugs in declarations, queues and groups
-//! - `upgrades`: nodes of different releases
+//! - `upgrades`: nodes of different releases; `conversion`: data of the first release
 //! - `minority`: nodes without a majority; `service`: nodes that send their clients away
 //! - `passing_states`: requests just after a crash, and to a node that is behind
 //! - `declarations`: queues declared on one node and used on another
@@ -28,6 +28,7 @@
 mod amqp10;
 mod backup;
 mod consumers;
+mod conversion;
 mod damage;
 mod dead_letters;
 mod declarations;

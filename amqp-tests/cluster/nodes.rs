@@ -338,6 +338,12 @@ impl Nodes {
         }
     }
 
+    /// Returns whether the process of a node has ended by itself.
+    pub(super) fn has_ended(&mut self, index: usize) -> bool {
+        let (child, _) = self.nodes[index].process.as_mut().expect("a started node");
+        child.try_wait().expect("a child process").is_some()
+    }
+
     /// Returns the process state reported by the system, for instance to notice that it was stopped from
     /// outside.
     fn state(&self, index: usize) -> String {

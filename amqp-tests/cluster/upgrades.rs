@@ -1,4 +1,5 @@
-//! Rolling upgrades of a cluster to a next release, whose part the program plays with a variable.
+//! Rolling upgrades of a cluster to a next release, whose part the program plays with a variable. `conversion` has the
+//! upgrades that need a stop of all nodes.
 
 use std::time::Duration;
 
@@ -76,7 +77,15 @@ fn golden_cluster() -> Nodes {
     nodes
 }
 
-fn has_version(nodes: &Nodes, version: u16) -> bool {
+/// Checks the golden data through the first node, and consumes a part of it.
+pub(super) fn check_golden_data(nodes: &Nodes) {
+    for place in ["cold", "log"] {
+        assert_eq!(priorities_in(nodes, 0, place), [31, 9, 4, 0]);
+        with_features(nodes, place, fixtures::check_features);
+    }
+}
+
+pub(super) fn has_version(nodes: &Nodes, version: u16) -> bool {
     nodes.command(0, &["status"]).is_ok_and(|text| text.contains(&format!("cluster version {version}")))
 }
 
@@ -162,6 +171,5 @@ fn priorities_in_data_of_this_version_survive_the_loss_of_each_node() {
 
 #[test]
 fn features_in_data_of_this_version_are_read() {
-    let nodes = golden_cluster();
-    ["cold", "log"].iter().for_each(|place| with_features(&nodes, place, fixtures::check_features));
+    check_golden_data(&golden_cluster());
 }

@@ -1,11 +1,14 @@
 //! A single node with the data directory of an earlier or later release.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
 use crate::durability::startup::startup_error;
 use crate::support::fixtures::{self, FIFTY_YEARS_MS};
+use crate::support::kill_at_sync::KillAtSync;
 use crate::support::program::warren;
 use crate::support::wire::*;
 
@@ -100,12 +103,86 @@ fn broker_with_golden_data() -> Option<Broker> {
     Some(broker)
 }
 
-fn format_file(broker: &Broker) -> String {
-    std::fs::read_to_string(broker.data_dir().join("FORMAT")).expect("the file exists")
+/// Returns a stopped broker with the golden data directory of a cluster version.
+fn stopped_broker_with_data_of(version: u16) -> Option<Broker> {
+    let mut broker = Broker::with_small_log()?;
+    broker.kill();
+    fixtures::unpack(&fixtures::archive_of(version, "node"), &broker.data_dir().with_file_name(""));
+    Some(broker)
 }
 
 fn status(broker: &Broker) -> String {
     warren(broker, &["cluster", "status"]).expect_success().out
+}
+
+// behaviour 513
+#[test]
+fn data_of_every_earlier_version_is_read_by_every_later_release() {
+    for version in 1..fixtures::newest_version() {
+        for release in [&[][..], &[fixtures::NEXT_RELEASE]] {
+            let Some(mut broker) = stopped_broker_with_data_of(version) else { return };
+            broker.restart_with(release);
+            assert!(fixtures::version_of(&broker.data_dir()) > 1, "the first release must refuse the data");
+            check(&broker, PLACES[1]);
+            broker.kill();
+            broker.restart_with(release);
+            check(&broker, PLACES[0]);
+        }
+    }
+}
+
+// behaviour 513
+#[test]
+fn a_kill_at_any_step_of_a_conversion_loses_nothing() {
+    let (killer, mut marked) = (KillAtSync::compile(), Vec::new());
+    for sync in (1..).step_by(if is_long() { 1 } else { 3 }) {
+        let Some(mut broker) = stopped_broker_with_data_of(1) else { return };
+        let mut command = Command::new(program());
+        command.args([
+            "server",
+            "--bind",
+            "127.0.0.1:0",
+            "--management-bind",
+            "off",
+            "--metrics-bind",
+            "off",
+        ]);
+        command.arg("--data-dir").arg(broker.data_dir()).envs(killer.at(sync));
+        let mut process = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts");
+        let has_started = BufReader::new(process.stdout.take().expect("a pipe")).lines().next().is_some();
+        if has_started {
+            process.kill().expect("the broker can be killed");
+        }
+        assert_eq!(process.wait().expect("the broker ends").signal(), Some(9), "sync {sync}");
+        marked.push(fixtures::version_of(&broker.data_dir()) > 1);
+        broker.restart();
+        assert!(status(&broker).contains(&format!("cluster version {}\n", fixtures::newest_version())));
+        PLACES.iter().for_each(|place| check(&broker, place));
+        if has_started {
+            break;
+        }
+    }
+    assert!(
+        matches!(marked[..], [false, .., true, true]),
+        "kills must hit before and in the conversion: {marked:?}"
+    );
+}
+
+// behaviour 514
+#[test]
+fn without_disk_space_for_the_conversion_the_data_is_unchanged() {
+    let Some(mut broker) = stopped_broker_with_data_of(1) else { return };
+    let (dir, config) = (broker.data_dir(), broker.data_dir().with_file_name("full.toml"));
+    std::fs::write(&config, "[disk]\nfree_bytes_min = 1125899906842624\n").expect("a file");
+    let before = fixtures::checksums(&dir);
+    let error = startup_error(&dir, "127.0.0.1:0", &["--config", config.to_str().expect("text")]);
+    assert!(
+        error.contains("not enough disk space to convert") && error.contains(" more or lower"),
+        "{error}"
+    );
+    assert_eq!(fixtures::checksums(&dir), before);
+    broker.restart();
+    PLACES.iter().for_each(|place| check(&broker, place));
 }
 
 #[test]
@@ -141,13 +218,13 @@ fn an_upgrade_is_finalized_after_the_configured_time() {
         format!("cluster version {} (all nodes support {}", fixtures::newest_version(), next_version());
     assert!(status(&broker).contains(&format!("{pending}, which takes effect within 60 min)")));
     for (after_s, expected) in [(0, format!("{pending}: run `warren cluster")), (2, format!("{newest}\n"))] {
-        assert!(!format_file(&broker).contains(&newest));
+        assert_eq!(fixtures::version_of(&broker.data_dir()), fixtures::newest_version());
         broker.rewrite_config(&format!("[node]\nfinalize_upgrade_after_s = {after_s}\n"));
         broker.kill();
         broker.restart_as_next_release();
         eventually(&expected, || status(&broker).contains(&expected).then_some(()));
     }
-    assert!(format_file(&broker).contains(&newest));
+    assert_eq!(fixtures::version_of(&broker.data_dir()), next_version());
 }
 
 #[test]
@@ -163,7 +240,7 @@ fn data_of_a_later_release_is_refused_and_unchanged() {
 #[test]
 fn data_of_an_older_development_build_is_refused_and_unchanged() {
     for format in ["warren data format 2\n", "warren cluster version 2 of release 0.1.0\n"] {
-        check_refusal(format, "the data was written by a development build with different formats");
+        check_refusal(format, "start that build again and run `warren backup FILE`");
     }
 }
 
@@ -172,16 +249,8 @@ fn check_refusal(format: &str, reason: &str) {
     broker.kill();
     let dir = broker.data_dir();
     std::fs::write(dir.join("FORMAT"), format).expect("a file");
-    let checksums = || {
-        Command::new("find")
-            .arg(&dir)
-            .args(["-type", "f", "-exec", "cksum", "{}", "+"])
-            .output()
-            .expect("find runs")
-            .stdout
-    };
-    let before = checksums();
+    let before = fixtures::checksums(&dir);
     let error = startup_error(&dir, "127.0.0.1:0", &["--salvage"]);
     assert!(error.contains(reason), "{error}");
-    assert!(!before.is_empty() && checksums() == before);
+    assert_eq!(fixtures::checksums(&dir), before);
 }

@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Command;
 
 use tempfile::TempDir;
 
@@ -10,21 +9,15 @@ use tempfile::TempDir;
 pub(crate) struct BadSectors(TempDir);
 
 impl BadSectors {
-    /// Compiles the library with the C compiler that the build needs too.
     pub(crate) fn compile() -> Self {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("bad.c"), include_str!("bad_sector.c")).expect("a file");
-        let arguments = ["-shared", "-fPIC", "-o", "bad.so", "bad.c", "-ldl"];
-        let status = Command::new("cc").args(arguments).current_dir(dir.path()).status();
-        assert!(status.expect("cc runs").success(), "bad_sector.c does not compile");
-        Self(dir)
+        Self(super::preload::compile(include_str!("bad_sector.c")))
     }
 
     /// Returns the environment of a process that cannot read the sector at `offset` until the file is written.
     pub(crate) fn at(&self, file: &Path, offset: u64) -> Vec<(&'static str, String)> {
         let status = std::fs::metadata(file).expect("an existing file");
         vec![
-            ("LD_PRELOAD", self.0.path().join("bad.so").display().to_string()),
+            super::preload::variable(&self.0),
             ("SECTOR_INODE", status.ino().to_string()),
             ("SECTOR_CHANGED_NS", status.mtime_nsec().to_string()),
             ("SECTOR_OFFSET", offset.to_string()),

@@ -29,8 +29,28 @@ fn version_detail(label: &str) -> u16 {
 
 /// Returns the archive with this name, such as `node` or `cluster`, for the newest cluster version.
 pub(crate) fn archive(kind: &str) -> PathBuf {
-    let version = newest_version();
+    archive_of(newest_version(), kind)
+}
+
+/// Returns the archive with this name that the release of a cluster version has written.
+pub(crate) fn archive_of(version: u16, kind: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/data/{version}/{kind}.tar.gz"))
+}
+
+/// Returns the cluster version in the file `FORMAT` of a data directory.
+pub(crate) fn version_of(data_dir: &Path) -> u16 {
+    let text = std::fs::read_to_string(data_dir.join("FORMAT")).expect("the file exists");
+    let number =
+        text.split_once("cluster version ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+    number.unwrap_or_else(|| panic!("no version in {text}"))
+}
+
+/// Returns the checksums and names of all files in a directory.
+pub(crate) fn checksums(dir: &Path) -> String {
+    let output = Command::new("find").arg(dir).args(["-type", "f", "-exec", "cksum", "{}", "+"]).output();
+    let text = String::from_utf8(output.expect("find runs").stdout).expect("text");
+    assert!(!text.is_empty(), "{} has no files", dir.display());
+    text
 }
 
 /// The variable that makes the program act as the next release, which supports one more cluster version.

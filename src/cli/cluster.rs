@@ -159,6 +159,8 @@ fn unexpected_reply() -> CliError {
 fn unfinished_work(status: &ClusterStatus) -> Option<String> {
     if !status.is_complete() {
         Some("not all nodes are up and in sync".to_owned())
+    } else if status.nodes.iter().any(|node| node.cluster_versions.conversion.is_some()) {
+        Some("the data of an earlier release is still being converted".to_owned())
     } else if status.is_moving_replicas {
         Some("replicas are still being moved".to_owned())
     } else {

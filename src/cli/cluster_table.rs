@@ -70,6 +70,14 @@ pub(crate) fn status_lines(status: &ClusterStatus, output: Output, width: Option
 
 fn version_line(status: &ClusterStatus) -> String {
     let line = format!("cluster version {}", status.version());
+    if status.conversion().is_some() {
+        let reason = status.conversion_obstacle().map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
+        let state = match status.has_conversion_begun() {
+            true => "the conversion of the data has begun, and only copies lead back to the earlier release",
+            false => "no client is admitted until the data is converted",
+        };
+        return format!("{line} ({state}{reason})");
+    }
     match (status.next_version(), status.finalize_in_s()) {
         (Ok(None), _) => line,
         (Ok(Some(next)), Some(seconds)) => {

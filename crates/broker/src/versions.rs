@@ -1,7 +1,7 @@
 //! Cluster versions: which formats nodes use on disk and between each other. A single node has one too.
 //!
-//! A release supports its own version and the one before, so that nodes can be upgraded one at a time. A feature that
-//! changes a format stays off until the cluster version has been raised. See `docs/internals/formats.md`.
+//! A release opens the data of all earlier versions. It runs with its own version and the one before, so that nodes can
+//! be upgraded one at a time, and converts older data when it starts. See `docs/internals/formats.md`.
 
 use std::ops::RangeInclusive;
 
@@ -11,28 +11,29 @@ pub type ClusterVersion = u16;
 /// The version of the first release.
 pub const FIRST: ClusterVersion = 1;
 /// The newest version that this release supports.
-pub const NEWEST: ClusterVersion = 1;
+pub const NEWEST: ClusterVersion = 2;
+/// No later release runs with a version below this one, because it lacks the code to work with nodes of such a version.
+const FIRST_ROLLING: ClusterVersion = 2;
 
-/// Until the first release, formats change without a new version. This number rises instead, so that a build refuses
-/// the data and the links of builds with other formats and does not misread them. It never changes after that release.
+/// Tells the data and the links of releases from those of the development builds before them. It never changes.
 pub const REVISION: u16 = 21;
 
 /// The release that introduced each version.
-const RELEASES: [&str; NEWEST as usize] = ["0.1.0"];
+const RELEASES: [&str; NEWEST as usize] = ["0.1.0", "0.2.0"];
 
-/// Returns the oldest version that a release with this newest version supports.
+/// Returns the oldest version with which a release with this newest version runs. It converts older data to that version.
 #[must_use]
 pub fn oldest(newest: ClusterVersion) -> ClusterVersion {
-    newest.saturating_sub(1).max(FIRST)
+    newest.saturating_sub(1).max(FIRST_ROLLING)
 }
 
-/// Returns the versions that this release supports.
+/// Returns the versions with which this release runs.
 #[must_use]
 pub fn supported() -> RangeInclusive<ClusterVersion> {
     oldest(NEWEST)..=NEWEST
 }
 
-/// Returns whether a release whose newest version is `newest` supports `version`.
+/// Returns whether a release whose newest version is `newest` runs with `version`.
 #[must_use]
 pub fn supports(newest: ClusterVersion, version: ClusterVersion) -> bool {
     (oldest(newest)..=newest).contains(&version)

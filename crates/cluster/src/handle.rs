@@ -5,6 +5,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
@@ -15,11 +16,16 @@ use warren_node::base::inputs::ShardInput;
 use warren_node::base::mailbox::Mailbox;
 use warren_node::base::node_requests::EncodedResponse;
 
-use super::inputs::{GroupControl, GroupInput, ManagerInput, MetadataGroupInput, QueueClientInput};
+use super::inputs::{
+    GroupControl, GroupInput, GroupStatus, ManagerInput, MetadataGroupInput, QueueClientInput,
+};
 use super::peer::PeerMessage;
 use super::queue_requests::{QueueHome, RequestBatch};
 use super::rescue::Rescue;
 use crate::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
+
+/// Timeout for the answers of the tasks of this node.
+pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Links to other nodes.
 pub trait Peers: fmt::Debug + Send + Sync {
@@ -125,6 +131,25 @@ impl Cluster {
         } else if let Some(mailbox) = self.group(group) {
             mailbox.push(GroupInput::Control(control));
         }
+    }
+
+    /// Returns the state of all groups as this node sees it, sorted by group ID.
+    pub async fn group_statuses(&self) -> Vec<GroupStatus> {
+        let pending: Vec<_> = (METADATA_GROUP..=self.layout.groups)
+            .map(|group| {
+                let (reply, answer) = oneshot::channel();
+                self.control(group, GroupControl::Status(reply));
+                (group, answer)
+            })
+            .collect();
+        let mut groups = Vec::with_capacity(pending.len());
+        let until = tokio::time::Instant::now() + LOCAL_TIMEOUT;
+        for (group, answer) in pending {
+            let status = tokio::time::timeout_at(until, answer).await;
+            let unknown = || GroupStatus { group, ..GroupStatus::default() };
+            groups.push(status.ok().and_then(Result::ok).unwrap_or_else(unknown));
+        }
+        groups
     }
 
     /// Returns the index up to which this node has applied the metadata log.

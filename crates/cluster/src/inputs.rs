@@ -51,6 +51,8 @@ pub enum GroupInput {
     /// Stored messages of this queue cannot be read, so the replica needs a snapshot.
     Unreadable(QueueId),
     Control(GroupControl),
+    /// The node's data is converted, so a leader may start its queues.
+    Converted,
     /// An input for the group's shard. If this node is not the leader, the reply channel is dropped.
     Inspect(Box<ShardInput>),
     /// The node stops. The task hands over leadership and replies when all necessary records are with the

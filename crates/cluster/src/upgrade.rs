@@ -6,9 +6,7 @@
 use serde::{Deserialize, Serialize};
 use warren_broker::topology::Command;
 use warren_broker::versions::{self, ClusterVersion};
-use warren_config::Config;
-use warren_node::base::clock::Clock;
-use warren_node::base::current_topology::CurrentTopology;
+use warren_node::base::conversion::ConversionStage;
 use warren_node::base::events::topology::INTERNAL_USER;
 use warren_node::base::shared::Shared;
 use warren_storage::{StorageError, newest_version};
@@ -24,12 +22,15 @@ pub struct NodeVersions {
     pub newest: ClusterVersion,
     /// Seconds until the node agrees to use `newest` without a command; `None` if it never does.
     pub finalize_in_s: Option<u64>,
+    /// Set while the node converts the data of an earlier release, and serves no clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conversion: Option<ConversionStage>,
 }
 
 impl Default for NodeVersions {
     /// Returns the versions of a node that reports none.
     fn default() -> Self {
-        Self { in_use: versions::FIRST, newest: versions::FIRST, finalize_in_s: None }
+        Self { in_use: versions::FIRST, newest: versions::FIRST, finalize_in_s: None, conversion: None }
     }
 }
 
@@ -58,6 +59,41 @@ impl ClusterStatus {
         Err(format!("version {next} cannot be used yet: {}", problems.join(", ")))
     }
 
+    /// Returns the stage of the conversion on the node that collected the status.
+    #[must_use]
+    pub fn conversion(&self) -> Option<ConversionStage> {
+        self.nodes.iter().find(|node| node.node == self.reporting_node)?.cluster_versions.conversion
+    }
+
+    /// Returns whether the earlier release may refuse the data of some member. A node that is down may have gone one stage
+    /// further than the others.
+    #[must_use]
+    pub fn has_conversion_begun(&self) -> bool {
+        self.nodes.iter().any(|node| node.cluster_versions.conversion > Some(ConversionStage::Waiting))
+    }
+
+    /// Returns why the node that collected the status cannot begin the next stage of its conversion, as a text for the
+    /// operator. A node that has nothing to convert holds nobody up.
+    #[must_use]
+    pub fn conversion_obstacle(&self) -> Option<String> {
+        let stage = self.conversion()?;
+        let names = |matches: &dyn Fn(&NodeStatus) -> bool| {
+            let found = self.nodes.iter().filter(|node| matches(node)).map(|node| node.name.as_str());
+            Some(found.collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
+        };
+        if let Some(missing) = names(&|node| !node.is_up) {
+            return Some(format!(
+                "these members are down or run an earlier release: {missing}. Start them with this release, or \
+                 remove a lost one with `warren cluster forget`"
+            ));
+        }
+        if let Some(group) = self.groups.iter().find(|group| !group.has_leader()) {
+            return Some(format!("group {} has no leader to commit its log", group.group));
+        }
+        let behind = names(&|node| node.cluster_versions.conversion.is_some_and(|other| other < stage))?;
+        Some(format!("these members are still working: {behind}"))
+    }
+
     /// Returns the seconds until the version rises by itself; `None` if a node waits for a command.
     #[must_use]
     pub fn finalize_in_s(&self) -> Option<u64> {
@@ -66,16 +102,18 @@ impl ClusterStatus {
 }
 
 /// Returns the versions of this node.
-pub fn own_versions(config: &Config, clock: &Clock, current_topology: &CurrentTopology) -> NodeVersions {
+pub fn own_versions(shared: &Shared) -> NodeVersions {
+    let Shared { config, clock, .. } = shared;
     let after_s = config
         .cluster
         .as_ref()
         .map_or(config.node.finalize_upgrade_after_s, |cluster| cluster.finalize_upgrade_after_s);
     let uptime_s = clock.steady_ms().saturating_sub(clock.started_ms()) / 1000;
     NodeVersions {
-        in_use: current_topology.snapshot().cluster_version(),
+        in_use: shared.topology().cluster_version(),
         newest: newest_version(),
         finalize_in_s: (after_s > 0).then(|| after_s.saturating_sub(uptime_s)),
+        conversion: shared.conversion.stage(),
     }
 }
 
@@ -103,7 +141,10 @@ pub async fn raise(shared: &Shared, version: ClusterVersion) -> Result<(), Strin
 }
 
 /// Marks the data directory with a cluster version, so that earlier releases refuse it.
-pub(crate) fn record_version(shared: &Shared, version: ClusterVersion) -> Result<(), StorageError> {
+///
+/// # Errors
+/// If the file cannot be written, or this release does not support the version.
+pub fn record_version(shared: &Shared, version: ClusterVersion) -> Result<(), StorageError> {
     if let Some(file) = shared.format_file.get()
         && file.raise(version)?
     {

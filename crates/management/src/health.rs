@@ -10,7 +10,7 @@ use warren_server::{Control, HttpListener};
 use super::http::{ApiError, HttpServer};
 
 /// Path for liveness probes. It also responds while the node starts or stops: restarting it would not help.
-const ALIVE: &str = "/healthz";
+pub(super) const ALIVE: &str = "/healthz";
 /// Path for readiness probes.
 const READY: &str = "/readyz";
 

@@ -6,11 +6,13 @@
 //! - `api`: the handlers, one file for each type of object
 //! - `definitions`: export and import of definitions
 //! - `health`: probes without a login; `local`: the paths that only the control socket has
+//! - `conversion`: the few paths that work while the node converts its data
 //! - `metrics`: Prometheus metrics on separate listeners
 //! - `ui`: the web UI
 
 mod api;
 mod audit;
+mod conversion;
 pub mod definitions;
 mod health;
 pub mod http;
@@ -46,6 +48,19 @@ pub fn start(
 ) -> HttpServer {
     let api = http::Api::new(control, config, effective);
     HttpServer::start(router::router(api, Router::new()), listeners, threads)
+}
+
+/// Like [`start`], while the node converts its data. Only the status of the cluster and the removal of lost nodes work.
+#[must_use]
+pub fn start_for_conversion(
+    control: Control,
+    config: &Config,
+    effective: Arc<ArcSwap<EffectiveConfig>>,
+    listeners: Vec<HttpListener>,
+    threads: &Handle,
+) -> HttpServer {
+    let api = http::Api::new(control, config, effective);
+    HttpServer::start(conversion::limited_router(api), listeners, threads)
 }
 
 /// Like [`start`], for the control socket. It has further paths; some of them send a request to `process`.

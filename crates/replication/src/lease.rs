@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn the_format_is_unchanged() {
         let context = proptest::strategy::Just(HeartbeatContext { term: 1, sent_ms: 2000, promised_ms: 400 });
-        warren_test_support::golden::check(
+        warren_test_support::golden::check_sent(
             "raft-heartbeat",
             warren_broker::versions::supported(),
             context,

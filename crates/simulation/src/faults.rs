@@ -9,13 +9,15 @@ use tokio::time::timeout;
 
 use crate::client::{Channel, Connection};
 use crate::http::{self, Request};
-use crate::machines::{ALARM_BUDGET_BYTES, name};
+use crate::machines::{ALARM_BUDGET_BYTES, Release, name};
 use crate::model::{Harm, Nodes, Rule, WORK_MS};
 use crate::run::Run;
 use crate::scenario::{Fault, NodeId, TrapEffect};
 
 /// A busy machine holds up any task for this time, so that is no fault.
 const HARMLESS_MS: u64 = 50;
+/// Most conversions take less time.
+const CONVERSION_MS: u64 = 3000;
 
 /// The effects of faults that outlast a repair.
 #[derive(Default)]
@@ -180,7 +182,7 @@ impl Run {
         self.faults.is_disk_lost = true;
         self.faults.is_rebuilding = true;
         // The others may finalize an upgrade without this node.
-        self.machines.upgrade(self.setup.nodes - 1);
+        self.machines.upgrade(self.setup.nodes - 1, Release::Next);
     }
 
     pub(crate) fn set_trap(&mut self, mark: &str, passes: u64, effect: TrapEffect) {
@@ -253,10 +255,22 @@ impl Run {
             self.inject(Fault::Stop { node }).await;
             self.wait_while(|run| run.machines.is_running(node)).await;
             self.inject(Fault::Crash { node, loses_power: false }).await;
-            self.machines.upgrade(node);
+            self.machines.upgrade(node, Release::Next);
             self.faults.upgraded += 1;
             self.start(node);
         }
+    }
+
+    /// Kills all nodes, and starts them with a release that converts their data. `fault` hits that conversion.
+    pub(crate) async fn begin_conversion(&mut self, fault: Fault) {
+        // A conversion waits for a lost node until it is forgotten, and these nodes answer no requests meanwhile.
+        self.heal().await;
+        self.inject(Fault::Outage { loses_power: false, ms: 1 }).await;
+        (0..self.setup.nodes).for_each(|node| self.machines.upgrade(node, Release::Later));
+        self.faults.upgraded = self.setup.nodes;
+        (0..self.setup.nodes).for_each(|node| self.start(node));
+        self.inject(fault).await;
+        self.wait(CONVERSION_MS).await;
     }
 
     /// docs/guides/clusters.md describes these steps for a node that has lost its disk.

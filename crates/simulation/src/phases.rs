@@ -199,7 +199,7 @@ impl Run {
     }
 
     /// Ends all faults except `lasting`, and waits until the nodes have had their time to recover.
-    async fn recover(&mut self, lasting: Option<Fault>) -> Option<()> {
+    pub(crate) async fn recover(&mut self, lasting: Option<Fault>) -> Option<()> {
         match lasting {
             Some(fault) => self.heal_majority(fault).await,
             None => {

@@ -254,6 +254,10 @@ impl Run {
             Op::Trap { ref mark, passes, effect } => self.set_trap(mark, passes, effect),
             Op::AwaitTrap => self.wait_while(|run| run.machines.is_trap_set()).await,
             Op::Upgrade => self.upgrade_next_node().await,
+            Op::Convert(fault) => {
+                self.begin_conversion(fault).await;
+                self.recover(None).await;
+            }
             Op::ForgetLostNode => _ = self.forget_lost_node().await,
             Op::Start { node } => self.start(node),
             Op::Heal => self.heal().await,

@@ -371,6 +371,8 @@ pub(crate) enum Op {
     AwaitTrap,
     /// Stops a node that has the current release, and starts it with the next one.
     Upgrade,
+    /// Restarts all nodes with a release that converts their data, during this fault. Waits until they have recovered.
+    Convert(Fault),
     /// Asks the cluster to forget the last node if it has lost its disk, whatever the state of the others is.
     ForgetLostNode,
     /// Starts a node that is not running.

@@ -1,5 +1,5 @@
-//! The file `FORMAT` in a data directory. It names the cluster version of the data, so that a release that does not
-//! support it stops before it reads or changes anything.
+//! The file `FORMAT` in a data directory. It names the cluster version of the data, so that an earlier release
+//! stops before it reads or changes anything.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -7,20 +7,30 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use warren_broker::versions::{self, ClusterVersion};
 use warren_platform::fs::{self, Existing};
+use warren_platform::has_variable;
 
 use super::directory::sync_dir;
 use super::error::StorageError;
 
-/// The file reads: `warren formats 1, cluster version 1 of release 0.1.0`. The first number is
+/// The file reads: `warren formats 21, cluster version 1 of release 0.1.0`. The first number is
 /// [`versions::REVISION`].
 const BEFORE_RELEASE: &str = " of release ";
 
 /// Returns the newest cluster version that this process supports.
 ///
-/// Tests of upgrades need a next release. With the variable `WARREN_TEST_NEXT_VERSION`, the program plays that part: it
-/// supports one more version, whose formats are the same.
+/// Tests of upgrades need later releases, whose part the program plays with the same formats. With the variable
+/// `WARREN_TEST_NEXT_VERSION` it supports one more version. With `WARREN_TEST_LATER_VERSION` it is so far ahead that it must
+/// convert the data of both others.
 pub fn newest_version() -> ClusterVersion {
-    versions::NEWEST + u16::from(warren_platform::has_variable("WARREN_TEST_NEXT_VERSION"))
+    if has_variable("WARREN_TEST_LATER_VERSION") {
+        return versions::NEWEST + 3;
+    }
+    versions::NEWEST + u16::from(has_variable("WARREN_TEST_NEXT_VERSION"))
+}
+
+/// Returns the oldest cluster version with which this process serves clients. It converts older data first.
+pub fn oldest_version() -> ClusterVersion {
+    versions::oldest(newest_version())
 }
 
 /// The file `FORMAT` of a locked directory.
@@ -61,7 +71,8 @@ impl FormatFile {
         }
     }
 
-    fn version(&self) -> ClusterVersion {
+    /// Returns the version in the file. No data in the directory is newer.
+    pub fn version(&self) -> ClusterVersion {
         self.version.load(Ordering::Relaxed)
     }
 
@@ -140,24 +151,21 @@ fn parse(text: &str, newest: ClusterVersion) -> Result<ClusterVersion, String> {
     let rest = text.strip_prefix(&before_version());
     if rest.is_none() && text.starts_with("warren ") {
         return Err(format!(
-            "the data was written by a development build with different formats ('{text}'), and this build \
-             cannot read it: start with an empty data directory, and move definitions and messages there \
-             with `warren migrate`"
+            "the data was written by a development build from before release 0.1.0 ('{text}'), and is \
+             unchanged: start that build again and run `warren backup FILE` with it, then start this release \
+             with an empty data directory and run `warren restore FILE`; see \"Upgrading\" in CHANGELOG.md"
         ));
     }
     let parts = rest.and_then(|rest| rest.split_once(BEFORE_RELEASE));
     let parsed = parts.and_then(|(version, release)| Some((version.parse().ok()?, release)));
     let (version, release) = parsed.ok_or_else(|| format!("'{text}' is not the format of any release"))?;
-    if versions::supports(newest, version) {
+    if (versions::FIRST..=newest).contains(&version) {
         return Ok(version);
     }
-    let remedy = match versions::release_of(version.saturating_add(1)).filter(|_| version < newest) {
-        Some(between) => format!("install Warren {between} first, and finalize that upgrade"),
-        None => format!("install Warren {release}; a finalized upgrade cannot be reversed"),
-    };
     Err(format!(
-        "the data has cluster version {version}, this release supports {} to {newest}: {remedy}",
-        versions::oldest(newest)
+        "the data has cluster version {version}, this release reads {} to {newest}: install Warren {release} or \
+         later; a finalized upgrade cannot be reversed",
+        versions::FIRST
     ))
 }
 
@@ -169,19 +177,26 @@ mod tests {
     fn the_version_only_rises_and_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let open = |newest| FormatFile::open(dir.path(), newest);
-        assert!(!open(2).unwrap().raise(1).unwrap());
-        assert!(open(1).unwrap().raise(2).is_err());
-        assert!(open(2).unwrap().raise(2).unwrap());
-        assert!(!open(2).unwrap().raise(1).unwrap());
-        assert_eq!(open(2).unwrap().version(), 2);
-        assert!(open(1).is_err());
+        assert!(!open(3).unwrap().raise(2).unwrap());
+        assert!(open(2).unwrap().raise(3).is_err());
+        assert!(open(3).unwrap().raise(3).unwrap());
+        assert!(!open(3).unwrap().raise(2).unwrap());
+        assert_eq!(open(3).unwrap().version(), 3);
+        assert!(open(2).is_err());
+    }
+
+    #[test]
+    fn every_later_release_reads_the_first_version() {
+        for newest in 1..10 {
+            assert_eq!(parse("warren formats 21, cluster version 1 of release 0.1.0", newest), Ok(1));
+        }
     }
 
     #[test]
     fn errors_name_the_release_to_install() {
         let later = format!("{}4 of release 0.9.0", before_version());
         assert_eq!((parse(&later, 4), parse(&later, 5)), (Ok(4), Ok(4)));
-        assert!(parse(&later, 3).unwrap_err().contains("supports 2 to 3: install Warren 0.9.0;"));
+        assert!(parse(&later, 3).unwrap_err().contains("reads 1 to 3: install Warren 0.9.0 or later;"));
         assert!(parse("garbage", 1).unwrap_err().contains("'garbage'"));
     }
 

@@ -28,7 +28,7 @@ pub use cold::{
 };
 pub use directory::{DirectoryLock, open_directory};
 pub use error::StorageError;
-pub use format_file::{FormatFile, newest_version};
+pub use format_file::{FormatFile, newest_version, oldest_version};
 pub use log::{
     Append, Entry, Log, LogHandle, LogOptions, LogPosition, LogWriter, PAYLOAD_BYTES_MAX, READABLE_SHARDS,
     ReadableLog, StoredRecord, SyncPolicy,

@@ -17,10 +17,11 @@ use proptest::test_runner::TestRunner;
 /// Number of random values from which those for a new file are chosen.
 const CANDIDATES: usize = 3000;
 
-/// Checks that the values of all versions are decoded as before, and those of the `supported` ones encoded as before.
+/// Checks a format on disk: the values of all versions are decoded as before, and those of the `supported` ones are encoded as
+/// before.
 ///
-/// With `WARREN_WRITE_FIXTURES`, writes the newest version's file again from `values`. In the files of earlier versions
-/// it updates only the meanings.
+/// With `WARREN_WRITE_FIXTURES`, writes the newest version's file again from `values`. The files of earlier versions never
+/// change. If their values now have other types, the new meanings are written to `FORMAT.from-VERSION.txt` of the newest version.
 pub fn check<T: Debug>(
     format: &str,
     supported: RangeInclusive<u16>,
@@ -28,29 +29,56 @@ pub fn check<T: Debug>(
     encode: impl Fn(&T) -> Vec<u8>,
     decode: impl Fn(&[u8]) -> Option<T>,
 ) {
-    let writes = std::env::var_os("WARREN_WRITE_FIXTURES").is_some();
-    let newest = file(*supported.end(), format);
-    assert!(writes || newest.exists(), "{} is missing", newest.display());
+    check_from(1, format, supported, values, encode, decode);
+}
+
+/// Like [`check`], for a format that is only sent to other nodes. Nothing has to decode its unsupported versions.
+pub fn check_sent<T: Debug>(
+    format: &str,
+    supported: RangeInclusive<u16>,
+    values: impl Strategy<Value = T>,
+    encode: impl Fn(&T) -> Vec<u8>,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) {
+    check_from(*supported.start(), format, supported, values, encode, decode);
+}
+
+fn check_from<T: Debug>(
+    first: u16,
+    format: &str,
+    supported: RangeInclusive<u16>,
+    values: impl Strategy<Value = T>,
+    encode: impl Fn(&T) -> Vec<u8>,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) {
+    let (writes, newest) = (std::env::var_os("WARREN_WRITE_FIXTURES").is_some(), *supported.end());
+    let newest_file = file(newest, format);
+    assert!(writes || newest_file.exists(), "{} is missing", newest_file.display());
     if writes {
         let lines =
             examples(&values).into_iter().map(|value| BASE64_STANDARD.encode(encode(&value)) + "\n-\n");
-        fs::create_dir_all(newest.parent().unwrap()).unwrap();
-        fs::write(newest, lines.collect::<String>()).unwrap();
+        fs::create_dir_all(newest_file.parent().unwrap()).unwrap();
+        fs::write(&newest_file, lines.collect::<String>()).unwrap();
     }
-    for version in 1..=*supported.end() {
+    for version in first..=newest {
         let path = file(version, format);
-        let Ok(text) = fs::read_to_string(&path) else { continue };
-        let mut updated = String::new();
-        for [line, meaning] in text.lines().collect::<Vec<_>>().as_chunks().0 {
+        // The format may be younger than this version.
+        let Ok(released) = fs::read_to_string(&path) else { continue };
+        let reread = |later| file(later, &format!("{format}.from-{version}"));
+        let meanings = (version + 1..=newest).rev().find_map(|later| fs::read_to_string(reread(later)).ok());
+        let meanings = meanings.unwrap_or_else(|| released.clone());
+        let (mut expected, mut actual) = (meanings.lines().skip(1).step_by(2), String::new());
+        for line in released.lines().step_by(2) {
+            let meaning = expected.next().unwrap_or_default();
             let place = format!("{}: {meaning}", path.display());
             let bytes = BASE64_STANDARD.decode(line).unwrap();
             let value = decode(&bytes).unwrap_or_else(|| panic!("cannot decode {place}"));
             assert!(!supported.contains(&version) || encode(&value) == bytes, "another encoding for {place}");
-            assert!(writes || describe(&value) == *meaning, "{value:?} instead of {place}");
-            updated += &format!("{line}\n{}\n", describe(&value));
+            assert!(writes || describe(&value) == meaning, "{value:?} instead of {place}");
+            actual += &format!("{line}\n{}\n", describe(&value));
         }
-        if writes {
-            fs::write(path, updated).unwrap();
+        if writes && actual != meanings {
+            fs::write(if version == newest { path } else { reread(newest) }, actual).unwrap();
         }
     }
 }

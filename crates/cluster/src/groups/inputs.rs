@@ -67,6 +67,8 @@ impl GroupTask {
             GroupInput::SnapshotStored(event) => self.handle_snapshot_event(event),
             GroupInput::Unreadable(queue) => self.messages_unreadable(queue),
             GroupInput::Control(control) => self.handle_control(control),
+            // The round that follows looks at the state of the conversion.
+            GroupInput::Converted => {}
             GroupInput::Inspect(input) => {
                 if let Stage::Leader(leader) = &mut self.stage {
                     leader.inspect(*input, self.now_ms);

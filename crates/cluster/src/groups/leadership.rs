@@ -27,10 +27,11 @@ impl GroupTask {
             Stage::AwaitsMetadata(_) | Stage::Loading => {}
             Stage::Replica(replica) => {
                 // Entries from before this leadership have all been emitted by now, so this replica is
-                // complete.
+                // complete. During a conversion the group only commits these entries, and its queues rest.
                 if let Role::Leader { term } = self.raft.group.role()
                     && !replica.has_pending_entries()
                     && replica.row.applied >= self.raft.group.commit()
+                    && !self.shared.conversion.is_pending()
                 {
                     self.become_leader(term);
                 }

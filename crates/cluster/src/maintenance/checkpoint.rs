@@ -54,7 +54,7 @@ pub async fn run(
         }
     }
     if is_damaged {
-        if checkpoint(&shared, cluster.as_deref(), &log, &cold, &former_shards).await.is_none() {
+        if checkpoint(&shared, cluster.as_deref(), &log, &cold, &former_shards, |_, _| {}).await.is_none() {
             return;
         }
         RepairState::finish(&shared.config.node.data_dir);
@@ -82,7 +82,8 @@ pub async fn run(
         is_due |= schedule.may_repair() && log.damage().present > 0 && log.close_damaged_segment();
         if is_due {
             cold.reset_deleted_bytes();
-            if checkpoint(&shared, cluster.as_deref(), &log, &cold, &former_shards).await.is_none() {
+            if checkpoint(&shared, cluster.as_deref(), &log, &cold, &former_shards, |_, _| {}).await.is_none()
+            {
                 return;
             }
             schedule.checkpoint_done(log.live_bytes(), shared.config.storage.segment_bytes);
@@ -150,14 +151,18 @@ impl Schedule {
     }
 }
 
-/// Runs a checkpoint. Returns `None` if the node is stopping or the cold store has failed.
-async fn checkpoint(
+/// Runs a checkpoint. Returns `None` if the node is stopping or the cold store has failed. After each shard and group,
+/// `on_progress` gets the number of those that are written, and the number of all.
+pub async fn checkpoint(
     shared: &Shared,
     cluster: Option<&Cluster>,
     log: &LogHandle,
     cold: &CheckpointLink,
     former_shards: &[(u16, u64)],
+    mut on_progress: impl FnMut(usize, usize),
 ) -> Option<()> {
+    let (shards, groups) = (shared.queues.local(), cluster.map_or(&[][..], |cluster| &cluster.groups));
+    let parts = shards.len() + groups.len();
     let broken_queues = || shared.stopped_parts.broken_queues(Home::Node(shared.queues.own_node()));
     let broken = broken_queues();
     let mut applied = former_shards.to_vec();
@@ -165,8 +170,9 @@ async fn checkpoint(
     // Before the shards: everything the transactions task has sent them is then included in their checkpoint.
     let index = request_index(&shared.transactions, TransactionInput::Checkpoint).await?;
     applied.push((TRANSACTIONS_SHARD, index));
-    for (number, shard) in (1u16..).zip(shared.queues.local()) {
+    for (number, shard) in (1u16..).zip(shards) {
         applied.push((number, request_index(shard, ShardInput::Checkpoint).await?));
+        on_progress(number.into(), parts);
     }
     // A queue that has panicked in the meantime was not written, and may still get a commit of the transactions task.
     // The next checkpoint takes care of it.
@@ -175,10 +181,10 @@ async fn checkpoint(
     {
         return Some(());
     }
-    let groups = cluster.map_or(&[][..], |cluster| &cluster.groups);
-    for group in groups {
+    for (number, group) in (1..).zip(groups) {
         // The group reports the index it needs after the flush, below.
         request_index(group, GroupInput::Checkpoint).await?;
+        on_progress(shards.len() + number, parts);
     }
     sometimes!("a checkpoint is written but not flushed");
     if !cold.flush(applied.clone()).await {

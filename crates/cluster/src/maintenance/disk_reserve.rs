@@ -31,16 +31,25 @@ pub(super) fn checkpoint_bytes(budget: &MessageBudget, log_bytes: u64) -> u64 {
 }
 
 /// Returns the free space that a start with a log of this size needs.
-fn needed_bytes(config: &Config, log_bytes: u64) -> u64 {
+pub fn needed_bytes(config: &Config, log_bytes: u64) -> u64 {
     config.storage.segment_bytes + log_bytes + MARGIN_BYTES
+}
+
+/// Returns the size of the log's files.
+pub fn log_bytes(config: &Config) -> u64 {
+    let segments = fs::read_dir(config.node.data_dir.join("log")).into_iter().flatten().flatten();
+    segments.filter_map(|segment| segment.metadata().ok()).map(|file| file.len()).sum()
+}
+
+/// Returns the size of the reserve.
+pub fn reserved_bytes(config: &Config) -> u64 {
+    fs::metadata(path(config)).map_or(0, |file| file.len())
 }
 
 /// Deletes the reserve if a start would lack room. Must precede the writes of a start.
 pub fn release_if_needed(config: &Config) {
     let free_bytes = machine::free_bytes(&config.node.data_dir).unwrap_or(u64::MAX);
-    let segments = fs::read_dir(config.node.data_dir.join("log")).into_iter().flatten().flatten();
-    let log_bytes = segments.filter_map(|segment| segment.metadata().ok()).map(|file| file.len()).sum();
-    if free_bytes < needed_bytes(config, log_bytes) && fs::remove_file(path(config)).is_ok() {
+    if free_bytes < needed_bytes(config, log_bytes(config)) && fs::remove_file(path(config)).is_ok() {
         tracing::warn!(
             free_bytes,
             "the disk is full: deleted the file RESERVE so that the node can start; consume, purge or \
@@ -61,7 +70,7 @@ pub(super) fn is_due(spare_bytes: u64) -> bool {
 /// # Errors
 /// If the file system cannot allocate the space.
 pub(super) fn maintain(config: &Config, spare_bytes: u64, log_bytes: u64) -> io::Result<()> {
-    let present_bytes = fs::metadata(path(config)).map_or(0, |file| file.len());
+    let present_bytes = reserved_bytes(config);
     let wanted_bytes = needed_bytes(config, log_bytes.max(config.storage.log_bytes_max));
     let bytes = wanted_bytes.min(u64::midpoint(spare_bytes, present_bytes));
     if bytes < present_bytes + MARGIN_BYTES {

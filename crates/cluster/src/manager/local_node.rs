@@ -11,6 +11,7 @@ use super::cluster_status::NodeReport;
 use super::{Environment, describe_node};
 use crate::formation::membership::{KnownMember, Membership};
 use crate::inputs::GroupStatus;
+use crate::transport::handshake::is_refusal_of_version;
 
 /// Shared by the parts of the manager.
 #[derive(Debug)]
@@ -80,6 +81,21 @@ impl<E: Environment> LocalNode<E> {
             }
             _ => None,
         }
+    }
+
+    /// Refuses to remove a member that has no link only because it still runs the release whose data is being converted.
+    pub(super) async fn check_not_on_earlier_release(&self, known: &MemberNode) -> Result<(), Rejection> {
+        if self.environment.versions().conversion.is_some()
+            && let Err(refusal) =
+                self.environment.ask_address(&known.peer_address, &AdminRequest::Identify).await
+            && is_refusal_of_version(&refusal)
+        {
+            return Err(Rejection::permanent(format!(
+                "{} is up and runs an earlier release: stop it, and start it with this release",
+                describe_node(known)
+            )));
+        }
+        Ok(())
     }
 
     /// Describes a node in messages to operators. Only the ID of a former member is known.

@@ -16,6 +16,7 @@ use super::local_node::LocalNode;
 use super::{Environment, describe_node};
 use crate::manager::admin_requests::{AdminRequest, AdminResponse, JoinedCluster, JoiningNode};
 use crate::metadata_command::{MetadataCommand, MetadataReply};
+use crate::upgrade::NodeVersions;
 
 /// Maximum number of remembered join tokens.
 const JOINED_TOKENS_MAX: usize = 64;
@@ -41,7 +42,9 @@ impl<E: Environment> MemberChanges<E> {
         joining_node: JoiningNode,
         status: impl Future<Output = ClusterStatus>,
     ) -> Result<AdminResponse, Rejection> {
-        let version = self.local.environment.versions().in_use;
+        // During a conversion, a new node gets no data before the cluster has reached the version that it converts to.
+        let NodeVersions { in_use, newest, .. } = self.local.environment.versions();
+        let version = in_use.max(versions::oldest(newest));
         if !versions::supports(joining_node.newest_version, version) {
             return Err(Rejection::permanent(format!(
                 "the cluster uses version {version}, which the node's release does not support; install Warren {}",
@@ -204,6 +207,7 @@ impl<E: Environment> MemberChanges<E> {
                 AdvisedCommand::RemoveNode { node: &known.name }.line().unwrap_or_default()
             )));
         }
+        self.local.check_not_on_earlier_release(&known).await?;
         check_majorities_without(node, &known, &status.await)?;
         let queues = self.local.environment.unreplicated_queues(node);
         self.propose(MetadataCommand::RemoveMember { node }).await?;

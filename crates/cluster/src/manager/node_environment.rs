@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use warren_broker::arguments::describe_object;
-use warren_broker::ids::{GroupId, Home, METADATA_GROUP, NodeId};
+use warren_broker::ids::{GroupId, Home, NodeId};
 use warren_broker::queue::QueueCounts;
 use warren_broker::topology::QueueEntry;
 use warren_broker::versions::ClusterVersion;
@@ -23,7 +23,7 @@ use warren_replication::MembersChange;
 use super::{Environment, KnownNodes};
 use crate::formation::membership::{KnownMember, Membership};
 use crate::formation::outdated_data_error;
-use crate::handle::{Cluster, Peers};
+use crate::handle::{Cluster, LOCAL_TIMEOUT, Peers};
 use crate::inputs::MetadataGroupInput;
 use crate::inputs::{GroupControl, GroupStatus};
 use crate::manager::admin_requests::{AdminRequest, AdminResponse, decode, encode};
@@ -33,8 +33,7 @@ use crate::peer::PeerMessage;
 use crate::transport::PeerLinks;
 use crate::upgrade::{self, NodeVersions};
 
-/// Timeouts for tasks of this node and for other nodes.
-const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) const NO_LINK: &str = "there is no connection to the node";
@@ -150,7 +149,7 @@ impl Environment for NodeEnvironment {
     }
 
     fn versions(&self) -> NodeVersions {
-        upgrade::own_versions(&self.shared.config, &self.shared.clock, &self.shared.current_topology)
+        upgrade::own_versions(&self.shared)
     }
 
     async fn raise_version(&self, version: ClusterVersion) -> Result<(), String> {
@@ -261,21 +260,7 @@ impl Environment for NodeEnvironment {
     }
 
     async fn groups(&self) -> Vec<GroupStatus> {
-        let pending: Vec<_> = (METADATA_GROUP..=self.cluster.layout.groups)
-            .map(|group| {
-                let (reply, answer) = oneshot::channel();
-                self.cluster.control(group, GroupControl::Status(reply));
-                (group, answer)
-            })
-            .collect();
-        let mut groups = Vec::with_capacity(pending.len());
-        let until = tokio::time::Instant::now() + LOCAL_TIMEOUT;
-        for (group, answer) in pending {
-            let status = tokio::time::timeout_at(until, answer).await;
-            let unknown = || GroupStatus { group, ..GroupStatus::default() };
-            groups.push(status.ok().and_then(Result::ok).unwrap_or_else(unknown));
-        }
-        groups
+        self.cluster.group_statuses().await
     }
 
     async fn set_members(&self, group: GroupId, change: MembersChange) -> bool {

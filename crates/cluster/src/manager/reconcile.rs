@@ -53,7 +53,9 @@ impl<E: Environment> Manager<E> {
             let reports = if needs_reports { self.reports().await } else { Reports::new() };
             let is_less_connected = self.handover.compare_connectivity(&reports);
             self.handover.continue_drain(&groups, &reports, &mut requested_transfers);
-            let is_active = is_leader && self.reconcile(started, &reports).await || is_less_connected;
+            // A conversion waits for the absent members, so their replicas must not be rebuilt elsewhere.
+            let plans = is_leader && self.local.environment.versions().conversion.is_none();
+            let is_active = plans && self.reconcile(started, &reports).await || is_less_connected;
             // Without a known leader, the metadata group may only have answered too late, and this node may lead it.
             if needs_reports || has_new_address || leader.is_none() {
                 let interval = if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL };

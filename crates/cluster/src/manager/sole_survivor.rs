@@ -19,6 +19,9 @@ impl<E: Environment> LocalNode<E> {
         let own = others.remove(&self.own.node);
         let mut up = Vec::new();
         for (node, known) in &others {
+            if let Err(rejection) = self.check_not_on_earlier_release(known).await {
+                return AdminResponse::Rejected(rejection);
+            }
             let is_up =
                 self.environment.is_linked(*node) || self.member_at(&known.peer_address).await.is_some();
             up.extend(is_up.then(|| describe_node(known)));

@@ -13,7 +13,7 @@
 //! are incompatible.
 //!
 //! The version in the `Hello` is the cluster version of the connection. A dialer offers its newest one, and if that is
-//! refused, the one before.
+//! refused, the one before, provided that it still runs with that version.
 
 use aws_lc_rs::hmac;
 use serde::de::DeserializeOwned;
@@ -22,7 +22,7 @@ use warren_broker::codec;
 use warren_broker::ids::NodeId;
 use warren_broker::versions::{self, ClusterVersion};
 use warren_protocol::wire::truncate;
-use warren_storage::newest_version;
+use warren_storage::{newest_version, oldest_version};
 
 /// Version of the derived content of a frame.
 const CONTENT_VERSION: u8 = 1;
@@ -153,6 +153,11 @@ pub(crate) fn encode_refusal(text: &str) -> Vec<u8> {
     out
 }
 
+/// Returns whether the text of a failed handshake says that the other node runs, but with an incompatible version.
+pub(crate) fn is_refusal_of_version(text: &str) -> bool {
+    text.contains(INCOMPATIBLE)
+}
+
 /// Checks that the dialer belongs to this cluster and expects this node.
 ///
 /// # Errors
@@ -252,9 +257,9 @@ fn frame_content(frame: &[u8], kind: u8) -> Result<&[u8], HandshakeError> {
     let version = version_of(frame);
     if !versions::supports(newest_version(), version) {
         return Err(HandshakeError(format!(
-            "{INCOMPATIBLE}: {} to {} here, {version} on the other node; nodes of a cluster can be at most one \
-             release apart",
-            versions::oldest(newest_version()),
+            "{INCOMPATIBLE}: {} to {} here, {version} on the other node; these releases cannot run in one \
+             cluster, see \"Upgrading\" in CHANGELOG.md",
+            oldest_version(),
             newest_version()
         )));
     }
@@ -380,8 +385,12 @@ mod tests {
                 [Side::Dialer, Side::Acceptor].map(|side| encode_proof(b"secret", side, &first, &second));
             codec::encode(1, &vec![first, second, proofs.concat(), encode_refusal(INCOMPATIBLE)])
         };
-        warren_test_support::golden::check("handshake", versions::supported(), hellos, dialogue, |bytes| {
-            Hello::decode(&codec::decode::<Vec<Vec<u8>>>(1, bytes).ok()?[0]).ok()
-        });
+        warren_test_support::golden::check_sent(
+            "handshake",
+            versions::supported(),
+            hellos,
+            dialogue,
+            |bytes| Hello::decode(&codec::decode::<Vec<Vec<u8>>>(1, bytes).ok()?[0]).ok(),
+        );
     }
 }

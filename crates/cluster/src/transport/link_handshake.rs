@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
-use warren_broker::versions::FIRST;
 use warren_platform::net::TcpStream;
+use warren_storage::{newest_version, oldest_version};
 
 use super::LinkOptions;
 use crate::transport::handshake::{
     Challenge, FRAME_BYTES_MAX, HandshakeError, Hello, INCOMPATIBLE, Nonce, PeerIdentity, Purpose, Side,
-    check_challenge, check_hello, check_proof, encode_proof, encode_refusal,
+    check_challenge, check_hello, check_proof, encode_proof, encode_refusal, is_refusal_of_version,
 };
 
 /// First byte of a TLS connection: a handshake record (RFC 8446, section 5.1).
@@ -88,7 +88,7 @@ pub(super) async fn dial(
     hello: &Hello,
 ) -> Result<(Stream, PeerIdentity), LinkError> {
     match dial_once(options, address, hello).await {
-        Err(LinkError::Other(text)) if text.contains(INCOMPATIBLE) && hello.version > FIRST => {
+        Err(LinkError::Other(text)) if is_refusal_of_version(&text) && hello.version > oldest_version() => {
             let previous = Hello { version: hello.version - 1, nonce: nonce()?, ..hello.clone() };
             dial_once(options, address, &previous).await
         }
@@ -120,14 +120,7 @@ pub(super) fn new_hello(
     to: u16,
     attempt: u64,
 ) -> Result<Hello, LinkError> {
-    Ok(Hello {
-        version: warren_storage::newest_version(),
-        purpose,
-        from: own.clone(),
-        to,
-        attempt,
-        nonce: nonce()?,
-    })
+    Ok(Hello { version: newest_version(), purpose, from: own.clone(), to, attempt, nonce: nonce()? })
 }
 
 /// Tries all addresses of a host name. Returns [`LinkError::Refused`] only if all of them refuse.

@@ -14,7 +14,7 @@
 //! - `statistics`, `events`: the counters that tasks raise, and the events that they publish
 //! - `refused_publishes`: counts and logs the publishes that no queue has stored
 //! - `shutdown`: the orderly stop; `containment`: limits the damage of a panic
-//! - `barrier`: the wait of all queues at the start of a backup
+//! - `barrier`: the wait of all queues at the start of a backup; `conversion`: their wait during an upgrade
 //! - `retry_deadline`: waits for states of a cluster that pass by themselves
 
 pub mod barrier;
@@ -24,6 +24,7 @@ pub mod commit;
 pub mod concurrent_map;
 pub mod connections;
 pub mod containment;
+pub mod conversion;
 pub mod current_topology;
 pub mod events;
 pub mod inputs;

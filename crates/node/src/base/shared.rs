@@ -20,6 +20,7 @@ use super::clock::Clock;
 use super::cluster::{ClusterState, node_name};
 use super::connections::Connections;
 use super::containment::StoppedParts;
+use super::conversion::Conversion;
 use super::current_topology::CurrentTopology;
 use super::events::Events;
 use super::events::topology::PendingEvents;
@@ -58,6 +59,7 @@ pub struct Shared {
     pub resources: Arc<Resources>,
     pub events: Events,
     pub barrier: Barrier,
+    pub conversion: Conversion,
     /// Queues, groups and tasks that need an operator.
     pub stopped_parts: StoppedParts,
     pub statistics: Arc<Statistics>,
@@ -109,6 +111,7 @@ impl Shared {
             transactions: Arc::new(Mailbox::new(mailbox_bytes)),
             metadata_sync: MetadataSync::default(),
             barrier: Barrier::default(),
+            conversion: Conversion::default(),
             stopped_parts: StoppedParts::default(),
             growth_locks: GrowthLocks::default(),
             next_id: AtomicU64::new(id_base + 1),

@@ -27,7 +27,7 @@ fn the_format_is_unchanged() {
         (message.clone(), Vec::new(), false, Some(Note::Answer { question: 9, index: 10 }), false),
         (message, Vec::new(), false, None, true),
     ];
-    warren_test_support::golden::check(
+    warren_test_support::golden::check_sent(
         "raft-message",
         warren_broker::versions::supported(),
         proptest::sample::select(values),

@@ -17,7 +17,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Finalizes an upgrade when its time has come. Returns when the newest version is in use, or if only a command may
 /// finalize it.
 pub(crate) async fn finalize_when_due(shared: Arc<Shared>, cluster: ClusterAdmin) {
-    let versions = || own_versions(&shared.config, &shared.clock, &shared.current_topology);
+    let versions = || own_versions(&shared);
     let is_pending = || versions().in_use < newest_version() && !shared.shutdown.has_begun();
     if is_pending() {
         tracing::info!(

@@ -157,7 +157,9 @@ impl Node {
         member.dispatch.set_tasks(&self.shared, &member.cluster);
         self.supervise_optional(
             "queue migration",
-            self.aside(queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster))),
+            self.after_conversion(
+                self.aside(queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster))),
+            ),
         );
         self.supervise(
             "rescue",

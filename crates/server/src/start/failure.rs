@@ -1,8 +1,10 @@
 //! Errors that prevent a start or stop a running node.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use warren_broker::readable;
 use warren_storage::StorageError;
 
 use warren_node::base::shutdown::Shutdown;
@@ -20,6 +22,14 @@ pub enum StartError {
     /// Configuration, data directory and cluster do not match.
     #[error("{0}")]
     Cluster(String),
+    #[error(
+        "not enough disk space to convert the data of an earlier release in '{dir}': the node needs {needed}, \
+         including disk.free_bytes_min. Free {missing} more or lower that setting, and start the node again",
+        dir = .dir.display(),
+        needed = readable::bytes(*.needed_bytes),
+        missing = readable::bytes(*.missing_bytes)
+    )]
+    NoSpaceToConvert { dir: PathBuf, needed_bytes: u64, missing_bytes: u64 },
     /// Another operation of the system failed.
     #[error("{0}")]
     System(String),

@@ -2,6 +2,7 @@
 //!
 //! - `load`, `recover`: open log and cold store, and recover the state from them
 //! - `check`: finds out what a salvage would lose, without starting
+//! - `conversion`: converts the data of an earlier release
 //! - `repair`: recovers a node of a cluster in spite of damage
 //! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
 //! - `tasks`: starts the node's tasks
@@ -10,6 +11,7 @@
 mod check;
 mod cluster;
 mod cluster_creation;
+mod conversion;
 mod failure;
 mod load;
 mod peer_setup;
@@ -39,14 +41,14 @@ use warren_node::base::clock::Clock;
 use warren_node::base::containment::QueueStop;
 use warren_node::base::inputs::ShardInput;
 use warren_node::base::resources::machine::FileLimits;
-use warren_node::base::shared::{METADATA_SHARD, Shared};
+use warren_node::base::shared::{METADATA_SHARD, Shared, TRANSACTIONS_SHARD};
 use warren_node::base::tls::Tls;
 use warren_node::clients::bound_socket::{BoundSocket, ListenError};
 use warren_node::clients::service;
 use warren_node::clients::{Clients, listener};
 use warren_node::queues::cold::ColdThreads;
 use warren_platform::task;
-use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError};
+use warren_storage::{ColdOptions, DirectoryLock, LogHandle, StorageError, newest_version, oldest_version};
 
 use crate::admin::Admin;
 use crate::admin::control::Control;
@@ -109,13 +111,17 @@ pub struct Node {
     failure: Failure,
     /// Cluster state, if the node is clustered.
     cluster_member: Option<ClusterMember>,
+    /// Whether the node has no other members yet from which it could get metadata.
+    is_initial: bool,
+    /// Last log indexes of the shards that an earlier run had, and this one lacks.
+    former_shards: Vec<(u16, u64)>,
     /// Locked while the node runs.
     _directory: DirectoryLock,
 }
 
 impl Node {
-    /// Recovers the state from disk and starts all tasks, but does not accept clients yet. With `salvage`, damaged
-    /// log records are skipped. Set `skip_default_user` if the caller will create the users of a new node.
+    /// Recovers the state from disk and starts all tasks. With `salvage`, damaged log records are skipped. The next steps are
+    /// [`Self::convert`] if the node [needs it](Self::needs_conversion), [`Self::prepare`] and [`Self::accept_clients`].
     ///
     /// # Errors
     /// Fails if an address is in use, or the data directory is locked, unreadable, damaged or in a newer
@@ -125,11 +131,10 @@ impl Node {
         salvage: bool,
         tls: Option<Arc<Tls>>,
         file_limits: FileLimits,
-        skip_default_user: bool,
     ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
         // An `async fn` is compiled in the crate that polls it, and so are all tasks that it spawns. Without the box,
         // most of the broker would become part of the program's crate, which `release` does not optimise.
-        Box::pin(Self::recover_and_start(config, salvage, tls, file_limits, skip_default_user))
+        Box::pin(Self::recover_and_start(config, salvage, tls, file_limits))
     }
 
     async fn recover_and_start(
@@ -137,12 +142,12 @@ impl Node {
         salvage: bool,
         tls: Option<Arc<Tls>>,
         file_limits: FileLimits,
-        skip_default_user: bool,
     ) -> Result<Self, StartError> {
         let sockets = bind(&mut config)?;
         let addresses = sockets.iter().map(|(port, socket)| (*port, socket.address())).collect();
         limit_connections(&mut config, file_limits.client_connections);
         let directory = lock_directory(config.node.data_dir.clone()).await?;
+        conversion::check_before_recovery(&config, directory.format())?;
         disk_reserve::release_if_needed(&config);
         let peers = PeerSetup::prepare(&config, salvage).await?;
         let shards = shard_count(&config);
@@ -177,6 +182,7 @@ impl Node {
         let cluster_state = cluster.as_ref().map(|cluster| Arc::clone(&cluster.state));
         let shared = Arc::new(Shared::new(config, clock, topology, layout, cluster_state));
         shared.format_file.get_or_init(|| Arc::clone(directory.format()));
+        shared.conversion.set_stage(conversion::first_stage(directory.format(), &shared.topology()));
         for (entry, reason) in broken_queues {
             shared.stopped_parts.add_queue(&entry, QueueStop::Broken, &reason);
         }
@@ -200,45 +206,64 @@ impl Node {
             cold,
             scrubber,
             failure,
+            is_initial: groups.is_new_cluster || cluster_member.is_none(),
             cluster_member,
+            former_shards: indexes
+                .range(shards + 1..TRANSACTIONS_SHARD)
+                .map(|(shard, index)| (*shard, *index))
+                .collect(),
             _directory: directory,
         };
         node.start_tasks(queues, &indexes, is_salvaged);
         let metadata_index = indexes.get(&METADATA_SHARD).copied().unwrap_or(0);
-        let is_initial = groups.is_new_cluster || node.cluster_member.is_none();
         node.start_cluster(groups, metadata_index)?;
-        if !is_initial {
-            node.wait_for_metadata().await;
+        Ok(node)
+    }
+
+    /// Waits for the metadata of the cluster, or creates that of a new node. Set `skip_default_user` if the caller will
+    /// create the users of a new node.
+    ///
+    /// # Errors
+    /// Fails if the metadata cannot be changed.
+    pub fn prepare(
+        &self,
+        skip_default_user: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<(), StartError>> + Send + '_>> {
+        Box::pin(self.prepare_metadata(skip_default_user))
+    }
+
+    async fn prepare_metadata(&self, skip_default_user: bool) -> Result<(), StartError> {
+        assert!(!self.needs_conversion(), "the data must be converted first");
+        if !self.is_initial {
+            self.wait_for_metadata().await;
         }
         // Deletes the auto-delete exchanges whose last bindings have ended with the transient queues of the previous run.
-        if node.cluster_member.is_none() {
-            let command = Command::DeleteTransientQueues { node: layout.node };
-            node.control().apply(command).await.map_err(|error| StartError::System(error.to_string()))?;
+        if self.cluster_member.is_none() {
+            let command = Command::DeleteTransientQueues { node: self.shared.queues.own_node() };
+            self.control().apply(command).await.map_err(|error| StartError::System(error.to_string()))?;
         }
-        let is_up_to_date = node.shared.is_up_to_date(node.shared.clock.now_ms());
-        if (is_initial || node.is_creator() && is_up_to_date) && node.is_unconfigured() {
-            if is_initial {
-                upgrade::raise(&node.shared, warren_storage::newest_version())
-                    .await
-                    .map_err(StartError::System)?;
-            }
-            node.create_defaults(skip_default_user).await?;
+        let is_up_to_date = self.shared.is_up_to_date(self.shared.clock.now_ms());
+        if (self.is_initial || self.is_creator() && is_up_to_date) && self.is_unconfigured() {
+            // After an interrupted first start, nodes of the previous release may have joined.
+            let version = if self.is_initial { newest_version() } else { oldest_version() };
+            upgrade::raise(&self.shared, version).await.map_err(StartError::System)?;
+            self.create_defaults(skip_default_user).await?;
         }
         if is_up_to_date {
-            node.apply_cluster_name().await?;
+            self.apply_cluster_name().await?;
         }
-        node.supervise_optional(
+        self.supervise_optional(
             "upgrade",
-            finalize_when_due(Arc::clone(&node.shared), node.control().cluster()),
+            finalize_when_due(Arc::clone(&self.shared), self.control().cluster()),
         );
-        if let Some(tls) = node.tls.clone() {
+        if let Some(tls) = self.tls.clone() {
             let reload =
-                certificates::run(node.shared.clock.clone(), node.shared.shutdown.clone(), move || {
+                certificates::run(self.shared.clock.clone(), self.shared.shutdown.clone(), move || {
                     tls.reload_if_changed()
                 });
-            node.supervise_optional("certificates", reload);
+            self.supervise_optional("certificates", reload);
         }
-        Ok(node)
+        Ok(())
     }
 
     fn cluster(&self) -> Option<Arc<Cluster>> {

@@ -54,26 +54,28 @@ impl Node {
             let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
             self.supervise("metadata", MetadataTask::new(shared, log, cold, index).run());
         }
-        let last = u16::try_from(self.shared.queues.local().len()).unwrap_or(u16::MAX);
         let index = index_of(TRANSACTIONS_SHARD);
         let transactions = Transactions::new(Arc::clone(&self.shared), self.log.clone(), index);
         self.supervise("transactions", transactions.run());
-        let former_shards =
-            indexes.range(last + 1..TRANSACTIONS_SHARD).map(|(shard, index)| (*shard, *index)).collect();
-        let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
-        let cold = self.cold.checkpoints();
-        self.supervise(
-            "checkpoint",
-            checkpoint::run(shared, self.cluster(), log, cold, former_shards, is_salvaged),
+        let (shared, log, cold) = (Arc::clone(&self.shared), self.log.clone(), self.cold.checkpoints());
+        let checkpoints =
+            checkpoint::run(shared, self.cluster(), log, cold, self.former_shards.clone(), is_salvaged);
+        self.supervise("checkpoint", self.after_conversion(checkpoints));
+        let compaction = compaction::run(Arc::clone(&self.shared), self.cold.checkpoints());
+        self.supervise_optional("compaction", self.after_conversion(compaction));
+        self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
+        self.supervise_optional(
+            "sampler",
+            self.after_conversion(self.aside(sampler::run(Arc::clone(&self.admin)))),
         );
         self.supervise_optional(
-            "compaction",
-            compaction::run(Arc::clone(&self.shared), self.cold.checkpoints()),
+            "findings",
+            self.after_conversion(self.aside(findings::run(Arc::clone(&self.admin)))),
         );
-        self.supervise("resources", resource_monitor::run(Arc::clone(&self.shared), self.cluster()));
-        self.supervise_optional("sampler", self.aside(sampler::run(Arc::clone(&self.admin))));
-        self.supervise_optional("findings", self.aside(findings::run(Arc::clone(&self.admin))));
-        self.supervise("storage quotas", self.aside(storage::run(Arc::clone(&self.admin))));
+        self.supervise(
+            "storage quotas",
+            self.after_conversion(self.aside(storage::run(Arc::clone(&self.admin)))),
+        );
         let (clock, queues) = (self.shared.clock.clone(), Arc::clone(&self.shared.queues));
         self.supervise("clock", clock_monitor::run(clock, queues, self.shared.shutdown.clone()));
     }

@@ -6,6 +6,9 @@ use crate::scenario::{
     DAY_MS, Fault, JobAction, NodeId, Op, Publish, QueueId, QueueSpec, Settlement, Target, TrapEffect,
 };
 
+/// About the number of changes that a start with a conversion makes on its disk.
+const CONVERSION_CHANGES_MAX: u64 = 150;
+
 const NODE_FAULTS: [&str; 13] = [
     "lost writes",
     "stop",
@@ -158,6 +161,10 @@ impl Generator {
             "full disk" => Fault::FillDisk { node, free_bytes: self.random.pick(&[0, 20_000, 2 << 20]) },
             "memory alarm" if self.random.one_in(2) => return self.leave_during_alarm(node),
             "memory alarm" => Fault::MemoryAlarm { node },
+            "upgrade" if self.random.one_in(2) => {
+                let after = self.random.below(CONVERSION_CHANGES_MAX);
+                return vec![Op::Convert(Fault::CrashAtChange { node, loses_power, after })];
+            }
             "upgrade" => return vec![Op::Upgrade],
             "late binding" => return self.late_binding(),
             "lost writes" if self.swarm.is_on("deduplication") && self.random.one_in(2) => {

@@ -20,8 +20,24 @@ pub(crate) const USER: &str = "tester";
 pub(crate) const FROM_FILE: &str = "from-file";
 /// So small that a few messages use it up.
 pub(crate) const ALARM_BUDGET_BYTES: usize = 4096;
-/// A node with this variable acts as the next release.
-const NEXT_VERSION: &str = "WARREN_TEST_NEXT_VERSION";
+
+/// A release whose part the program plays.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Release {
+    /// Runs beside the current release.
+    Next,
+    /// Must convert the data of both others.
+    Later,
+}
+
+impl Release {
+    fn variable(self) -> &'static str {
+        match self {
+            Self::Next => "WARREN_TEST_NEXT_VERSION",
+            Self::Later => "WARREN_TEST_LATER_VERSION",
+        }
+    }
+}
 
 #[derive(Clone, Copy)]
 pub(crate) enum Port {

@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
-use super::{NEXT_VERSION, Port};
+use super::{Port, Release};
 use crate::scenario::{Fault, NodeId, Setup, TrapEffect};
 
 /// The factor for the time in which a healthy broker must have done something. Other tests may share the machine.
@@ -54,7 +54,7 @@ struct RealNode {
     process: RefCell<Option<Child>>,
     log: File,
     starts: u32,
-    is_upgraded: bool,
+    release: Option<Release>,
     is_stopping: bool,
 }
 
@@ -114,13 +114,13 @@ impl Machines {
         let mut command = Command::new(warren_test_support::program());
         command.args(["server", "--log", "warn"]).stdout(log.try_clone().unwrap()).stderr(log);
         command.envs(super::settings(&self.setup, number).into_iter().chain(own).map(variable));
-        command.envs(node.is_upgraded.then_some((NEXT_VERSION, "1")));
+        command.envs(node.release.map(|release| (release.variable(), "1")));
         node.process = RefCell::new(Some(command.spawn().unwrap()));
     }
 
-    /// Installs the next release on a node that is not running.
-    pub(crate) fn upgrade(&mut self, node: NodeId) {
-        self.nodes[node].is_upgraded = true;
+    /// Installs a release on a node that is not running, unless it has a later one.
+    pub(crate) fn upgrade(&mut self, node: NodeId, release: Release) {
+        self.nodes[node].release = self.nodes[node].release.max(Some(release));
     }
 
     pub(crate) fn is_running(&self, node: NodeId) -> bool {
@@ -215,9 +215,8 @@ impl RealNode {
         let dir = TempDir::with_prefix("warren-platform-").unwrap();
         let (log, image) = (dir.path().join("log"), dir.path().join("image"));
         fs::write(&log, "").and_then(|()| File::create(&image)?.set_len(DISK_BYTES)).unwrap();
-        let (log, (process, starts, is_upgraded, is_stopping)) =
-            (File::open(log).unwrap(), Default::default());
-        let mut node = Self { dir, is_mounted: false, process, log, starts, is_upgraded, is_stopping };
+        let (log, (process, starts, release, is_stopping)) = (File::open(log).unwrap(), Default::default());
+        let mut node = Self { dir, is_mounted: false, process, log, starts, release, is_stopping };
         fs::create_dir(node.disk()).unwrap();
         node.is_mounted = succeeds(Command::new("mkfs.ext4").arg("-q").arg(image)) && node.mount();
         if !node.is_mounted {

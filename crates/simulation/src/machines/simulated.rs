@@ -21,7 +21,7 @@ pub(crate) use warren_platform::control::Report;
 use warren_platform::control::{self, Conditions, Crash, Host};
 use warren_server::{FileLimits, HttpListeners, Node};
 
-use super::{NEXT_VERSION, Port, name};
+use super::{Port, Release, name};
 use crate::scenario::{Fault, NodeId, Setup, TrapEffect};
 
 /// The factor for the time in which a healthy broker must have done something.
@@ -113,9 +113,9 @@ impl Machines {
         });
     }
 
-    /// Installs the next release on a node that is not running.
-    pub(crate) fn upgrade(&self, node: NodeId) {
-        self.nodes[node].host.set_variable(NEXT_VERSION);
+    /// Installs a release on a node that is not running.
+    pub(crate) fn upgrade(&self, node: NodeId, release: Release) {
+        self.nodes[node].host.set_variable(release.variable());
     }
 
     pub(crate) fn is_running(&self, node: NodeId) -> bool {
@@ -256,7 +256,20 @@ async fn serve(
 ) -> Result<(), String> {
     let limits = FileLimits::acquire();
     let mut node =
-        Node::start(config.clone(), false, None, limits, true).await.map_err(|error| error.to_string())?;
+        Node::start(config.clone(), false, None, limits).await.map_err(|error| error.to_string())?;
+    if node.needs_conversion() {
+        let end = tokio::select! {
+            biased;
+            () = stop.signal.notified() => Some(Ok(())),
+            () = node.stopped() => Some(Err("it has stopped by itself".to_owned())),
+            converted = node.convert() => converted.err().map(|error| Err(error.to_string())),
+        };
+        if let Some(end) = end {
+            stop.has_begun.store(true, Ordering::Relaxed);
+            return node.stop().await.and(end);
+        }
+    }
+    node.prepare(true).await.map_err(|error| error.to_string())?;
     let work = control::work();
     // A start is bounded by what it reads. In a cluster, it also takes steps while it waits for the other nodes.
     let steps = if config.cluster.is_some() { 0 } else { work.steps };

@@ -318,7 +318,7 @@ fn the_format_is_unchanged() {
         content = dump(store, 7..8);
         encoded = warren_broker::codec::encode(1, &pieces(store.snapshot(of(&[7])).unwrap()));
     });
-    warren_test_support::golden::check(
+    warren_test_support::golden::check_sent(
         "snapshot",
         warren_broker::versions::supported(),
         Just(content),

@@ -14,12 +14,14 @@ impl Environment for FakeEnvironment {
 
     fn versions(&self) -> NodeVersions {
         let state = self.state();
-        let newest = 1 + state.upgrades.get(&self.node).copied().unwrap_or(0);
-        NodeVersions { in_use: 1 + state.finalized_upgrades, newest, finalize_in_s: None }
+        let newest = NEWEST + state.upgrades.get(&self.node).copied().unwrap_or(0);
+        let conversion =
+            state.on_earlier_release.map(|_| warren_node::base::conversion::ConversionStage::Waiting);
+        NodeVersions { in_use: NEWEST + state.finalized_upgrades, newest, finalize_in_s: None, conversion }
     }
 
     async fn raise_version(&self, version: u16) -> Result<(), String> {
-        self.state().finalized_upgrades = version - 1;
+        self.state().finalized_upgrades = version - NEWEST;
         Ok(())
     }
 
@@ -172,9 +174,14 @@ impl Environment for FakeEnvironment {
             node.filter(is_up).and_then(|node| state.managers.get(&node).and_then(Weak::upgrade))
         };
         let (request, address) = (request.clone(), address.to_owned());
+        let is_incompatible = node.is_some() && node == self.state().on_earlier_release;
         Box::pin(async move {
             match manager {
                 Some(manager) => Ok(manager.answer(RequestSource::External, request).await),
+                // The text of release 0.1.0.
+                None if is_incompatible => {
+                    Err("rejected by the other node: incompatible protocol versions: 1 to 1 here".to_owned())
+                }
                 None => Err(format!("{address} is not there")),
             }
         })

@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
 use warren_broker::ids::{GroupId, NODES_MAX, NodeId};
+use warren_broker::versions::NEWEST;
 use warren_replication::MembersChange;
 
 use super::requests::RequestSource;
@@ -50,6 +51,8 @@ struct ClusterState {
     /// Number of releases that each node is ahead of the first one.
     upgrades: BTreeMap<NodeId, u16>,
     finalized_upgrades: u16,
+    /// A node that is also `down` for the others, which wait to convert their data.
+    on_earlier_release: Option<NodeId>,
     /// Time for a sync on each node whose disk is not fast.
     sync_ms: BTreeMap<NodeId, u64>,
     /// Nodes that have not synced anything since the last proposal, and so do not know their disk's delay.
@@ -152,7 +155,7 @@ impl TestCluster {
 
     async fn join(&self, name: &str, token: u64) -> Result<JoinedCluster, String> {
         let joining_node = JoiningNode {
-            newest_version: 1,
+            newest_version: NEWEST,
             placement: PLACEMENT,
             name: name.to_owned(),
             peer_address: format!("{name}:25682"),
@@ -223,7 +226,7 @@ async fn names_and_addresses_in_use_are_rejected() {
     let rejection = async |name: &str, peer_address: &str| {
         let (name, peer_address) = (name.to_owned(), peer_address.to_owned());
         let joining_node = JoiningNode {
-            newest_version: 1,
+            newest_version: NEWEST,
             placement: PLACEMENT,
             name,
             peer_address,
@@ -241,7 +244,7 @@ async fn names_and_addresses_in_use_are_rejected() {
     // The same node with an empty disk, before the end of its old process was noticed.
     assert!(rejection("node2", "node2:25682").await.is_temporary);
     let joining_node = JoiningNode {
-        newest_version: 1,
+        newest_version: NEWEST,
         placement: PLACEMENT,
         name: "other".to_owned(),
         peer_address: "node2:25682".to_owned(),
@@ -267,7 +270,7 @@ async fn joining_is_permanently_rejected_when_all_node_ids_are_used_up() {
     cluster.state().down.insert(NODES_MAX - 1);
     for name in ["other", "last"] {
         let joining_node = JoiningNode {
-            newest_version: 1,
+            newest_version: NEWEST,
             placement: PLACEMENT,
             name: name.to_owned(),
             peer_address: format!("{name}:25682"),

@@ -8,16 +8,27 @@ use super::*;
 async fn an_upgrade_is_finalized_only_when_all_nodes_are_up_and_upgraded() {
     let cluster = TestCluster::with_nodes(3).await;
     let finalize = || cluster.command(2, AdminRequest::FinalizeUpgrade);
-    assert_eq!(finalize().await.unwrap(), "nothing to finalize: cluster version 1 is the newest");
+    assert_eq!(finalize().await.unwrap(), "nothing to finalize: cluster version 2 is the newest");
     cluster.state().upgrades = [(2, 1), (3, 1)].into();
     cluster.state().down.insert(3);
     let error = finalize().await.unwrap_err();
-    assert_eq!(error, "version 2 cannot be used yet: node1 runs the previous release, node3 is down");
+    assert_eq!(error, "version 3 cannot be used yet: node1 runs the previous release, node3 is down");
     cluster.state().upgrades.insert(1, 1);
     cluster.state().down.clear();
-    assert_eq!(finalize().await.unwrap(), "upgrade finalized: cluster version 2 is in use");
+    assert_eq!(finalize().await.unwrap(), "upgrade finalized: cluster version 3 is in use");
     let error = cluster.join("node4", 4).await.unwrap_err();
-    assert!(error.starts_with("the cluster uses version 2, which the node's release does not"), "{error}");
+    assert!(error.starts_with("the cluster uses version 3, which the node's release does not"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_still_runs_the_earlier_release_is_not_removed_as_lost() {
+    let cluster = TestCluster::with_nodes(3).await;
+    cluster.state().down.insert(3);
+    cluster.state().on_earlier_release = Some(3);
+    for request in [AdminRequest::Forget { node: "node3".to_owned() }, AdminRequest::ContinueAlone] {
+        let error = cluster.command(1, request).await.unwrap_err();
+        assert!(error.starts_with("node 'node3' is up and runs an earlier release"), "{error}");
+    }
 }
 
 /// Upgrades, downgrades, stops and disconnects nodes, and tries to finalize after each step.

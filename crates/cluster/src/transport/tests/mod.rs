@@ -425,15 +425,15 @@ async fn the_rejection_of_another_protocol_version_keeps_its_format() {
     let revision = warren_broker::versions::REVISION.to_le_bytes();
     assert_eq!(answer[4..15], [&b"WARREN"[..], &revision, b"\x01\x00\x00"].concat());
     let text = String::from_utf8_lossy(&answer[15..]);
-    assert!(text.starts_with("incompatible protocol versions: 1 to 1 here, 77 on the other node"), "{text}");
+    assert!(text.starts_with("incompatible protocol versions: 2 to 2 here, 77 on the other node"), "{text}");
 }
 
 #[tokio::test]
-async fn nodes_connect_if_they_are_at_most_one_release_apart() {
-    use warren_broker::versions::NEWEST;
+async fn nodes_connect_only_if_they_have_a_version_in_common() {
+    use warren_broker::versions::{FIRST, NEWEST};
     let options = secret("a secret");
     let node = TestNode::start(2, 21, options.clone()).await;
-    for (version, connects) in [(NEWEST, true), (NEWEST + 1, true), (NEWEST + 2, false)] {
+    for (version, connects) in [(FIRST, false), (NEWEST, true), (NEWEST + 1, true), (NEWEST + 2, false)] {
         let hello = link_handshake::new_hello(&identity(1, 11), handshake::Purpose::Request, 2, 1).unwrap();
         let hello = handshake::Hello { version, ..hello };
         let result = link_handshake::dial(&options, &node.address.to_string(), &hello).await;

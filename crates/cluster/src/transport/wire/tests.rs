@@ -518,7 +518,7 @@ fn the_format_is_unchanged() {
         written(&mut frames, 4096)
     };
     let short = messages().prop_filter("a short frame", |message| estimated_bytes(message) < 1000);
-    warren_test_support::golden::check(
+    warren_test_support::golden::check_sent(
         "peer-frame",
         warren_broker::versions::supported(),
         short,

@@ -202,6 +202,7 @@ impl Shard {
 
     /// Runs until the node stops.
     pub async fn run(mut self) {
+        self.await_conversion().await;
         self.core.log.append(record::STARTED, Vec::new(), bytes::Bytes::new());
         self.core.log.flush();
         let mut inputs = Vec::new();
@@ -228,6 +229,31 @@ impl Shard {
             self.core.slots.values().filter(|slot| slot.takes_commands() && !slot.entry.survives_restart());
         lost.for_each(|slot| slot.log_dropped_messages());
         self.log_clean_stop();
+    }
+
+    /// Until the node's data is converted, handles inputs and writes checkpoints, but runs no timers and no transfers.
+    ///
+    /// A dead letter that left now would find no leader at its target, perhaps for hours, and the record of its death could
+    /// have a format that the earlier release cannot read if the operator returns to it.
+    async fn await_conversion(&mut self) {
+        let (shared, mut inputs) = (Arc::clone(&self.core.shared), Vec::new());
+        while shared.conversion.is_pending() && self.requesters.stop.is_none() {
+            if self.core.memory.is_checkpointing() {
+                tokio::task::yield_now().await;
+            } else {
+                tokio::select! {
+                    biased;
+                    () = shared.conversion.ended() => return,
+                    () = self.core.mailbox.wait_until_filled() => {}
+                }
+            }
+            let now_ms = shared.clock.now_ms();
+            self.core.mailbox.take(&mut inputs);
+            inputs.drain(..).for_each(|input| self.handle(input, now_ms));
+            self.core.log.flush();
+            self.core.log.send_results();
+            self.contained(|shard| shard.manage_memory(now_ms));
+        }
     }
 
     /// Answers [`ShardInput::NextDue`] if no work is left after the round of `now_ms`. Otherwise that work causes another

@@ -69,11 +69,7 @@ impl ClusterAdmin {
             client_address: self.shared.config.listener.bind.to_string(),
             is_up: true,
             is_draining: self.shared.connections.drain.is_on(),
-            cluster_versions: upgrade::own_versions(
-                &self.shared.config,
-                &self.shared.clock,
-                &self.shared.current_topology,
-            ),
+            cluster_versions: upgrade::own_versions(&self.shared),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..NodeStatus::default()
         };
