@@ -214,7 +214,7 @@ async fn await_replicas(nodes: &Nodes) {
 
 #[test]
 fn a_policy_replicates_an_existing_queue_with_its_messages() {
-    let mut nodes = Nodes::on_loopback(3);
+    let mut nodes = Nodes::healthy(3);
     let runtime = Runtime::new().expect("a runtime");
     let (observations, addresses) = (Arc::new(Observations::default()), nodes.addresses());
     runtime.block_on(fill(&nodes, &observations, FieldTable::default()));
@@ -245,7 +245,7 @@ fn a_policy_replicates_an_existing_queue_with_its_messages() {
 #[test]
 #[ignore = "long"]
 fn a_migration_keeps_messages_and_priorities_while_each_node_is_killed() {
-    let mut nodes = Nodes::on_loopback(3);
+    let mut nodes = Nodes::healthy(3);
     let runtime = Runtime::new().expect("a runtime");
     let arguments = table([("x-max-priority", AMQPValue::LongInt(127))]);
     let observations = Arc::new(Observations { has_priorities: true, ..Observations::default() });
@@ -299,7 +299,7 @@ fn an_orderly_restart_during_a_migration_repeats_no_message() {
 
 #[test]
 fn a_queue_that_drops_duplicates_is_not_migrated() {
-    let nodes = Nodes::on_loopback(3);
+    let nodes = Nodes::healthy(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
         declare(&channel, table([("x-message-deduplication", AMQPValue::Boolean(true))])).await;
@@ -318,7 +318,7 @@ fn a_queue_that_drops_duplicates_is_not_migrated() {
 
 #[test]
 fn delivery_counts_continue_after_a_migration() {
-    let nodes = Nodes::on_loopback(3);
+    let nodes = Nodes::healthy(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
         declare(&channel, table([("x-delivery-limit", AMQPValue::LongInt(2))])).await;
@@ -338,7 +338,7 @@ fn delivery_counts_continue_after_a_migration() {
 
 #[test]
 fn a_job_that_a_migration_cuts_short_says_so() {
-    let nodes = Nodes::on_loopback(3);
+    let nodes = Nodes::healthy(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
         declare(&channel, FieldTable::default()).await;
@@ -363,7 +363,7 @@ fn set_queue_state(nodes: &Nodes, action: &str) {
 
 #[test]
 fn a_resumed_queue_keeps_its_messages() {
-    let nodes = Nodes::on_loopback(3);
+    let nodes = Nodes::healthy(3);
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = open(&nodes.addresses()[2]).await;
         declare(&channel, FieldTable::default()).await;

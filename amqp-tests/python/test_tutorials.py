@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from brokers import PROGRAM, ROOT
+from brokers import PROGRAM, ROOT, eventually
 from example_programs import ENVIRONMENT, OLD_PIKA_WARNING, TIMEOUT_S, blocks, check_times, old_pika_folder, output, rust, shown
 from example_programs import clean, connection, newest_pika, oldest_pika, with_pika, with_pika_and_lapin  # noqa: F401
 from test_http_api import ADDRESS, send
@@ -49,6 +49,10 @@ def test_a_refused_message_is_not_reported_as_sent(example, name):
     assert (done.returncode, done.stdout) == (1, "") and "Nack" in done.stderr, done.stderr
 
 
+def check_acknowledged():
+    assert send("curl $api/queues/%2F/hello", f"http://{ADDRESS}/api")[1]["messages"] == 0
+
+
 @with_pika
 def test_messages_are_sent_and_received(example):
     assert output(example("send")) == [f"sent message {number}" for number in (1, 2, 3)]
@@ -63,6 +67,8 @@ def test_messages_are_sent_and_received(example):
     try:
         lines = [receiver.stdout.readline().strip() for _ in range(3)]
         assert lines == [f"received message {number}" for number in (1, 2, 3)]
+        # Ctrl-C in the middle of the last acknowledgement can leave pika unable to close its connection.
+        eventually(check_acknowledged)
         receiver.send_signal(signal.SIGINT)
         assert receiver.wait(TIMEOUT_S) == 0
     finally:
