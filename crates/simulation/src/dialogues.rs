@@ -41,6 +41,8 @@ pub(crate) const ACK: MethodId = (60, 80);
 pub(crate) enum Failure {
     /// A fault can explain this.
     Interrupted(String),
+    /// Like [`Self::Interrupted`], and so can the failover of a queue whose clients only have to wait.
+    Late(String),
     Wrong(String),
 }
 
@@ -171,7 +173,7 @@ async fn slow_rate(name: &str, node: NodeId) -> Outcome {
         .map_err(Failure::Wrong)?;
     Rule::RateIsReached
         .require(time_ms < 3_000 + WORK_MS / 2, || format!("three tokens have taken {time_ms} ms"))
-        .map_err(Failure::Interrupted)
+        .map_err(Failure::Late)
 }
 
 /// Each of these half messages gets a check.

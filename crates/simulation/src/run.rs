@@ -107,7 +107,8 @@ impl Run {
                     {
                         model.expect_fault_since(*began_ms, || format!("{subject:?}: {problem}"));
                     }
-                    Poll::Ready(Err(Failure::Interrupted(problem))) => {
+                    Poll::Ready(Err(Failure::Late(_))) if model.may_have_failed_over(*began_ms) => {}
+                    Poll::Ready(Err(Failure::Interrupted(problem) | Failure::Late(problem))) => {
                         // A backup needs the leaders of all its queues, and names the node that has not responded.
                         if matches!(subject, Subject::Backup(_)) {
                             nodes.extend(named_node(&problem, "node 'n"));

@@ -32,6 +32,14 @@ impl Model {
         self.check(has_fault, || problem() + ", without a fault");
     }
 
+    /// Whether a leader may have been cut off or have ended since a time. A planned move of a leader does not count.
+    ///
+    /// docs/internals/cluster.md: "It waits a second at most for the reports." That follows the election, so deliveries can
+    /// pause for two seconds.
+    pub(crate) fn may_have_failed_over(&self, since: Time) -> bool {
+        Excuse::Unavailable.covers(self.history.faults.nodes(Harm::Separation, since, now()) != 0)
+    }
+
     /// Fails unless a request through one of these nodes may have found a queue, or a majority, unavailable.
     pub(crate) fn expect_outage(&mut self, nodes: &[NodeId], since: Time, problem: impl FnOnce() -> String) {
         let has_outage =
