@@ -34,8 +34,8 @@ impl Model {
 
     /// Whether a leader may have been cut off or have ended since a time. A planned move of a leader does not count.
     ///
-    /// docs/internals/cluster.md: "It waits a second at most for the reports." That follows the election, so deliveries can
-    /// pause for two seconds.
+    /// docs/internals/cluster.md: "It waits a second at most for the reports."
+    /// That wait follows the election, so deliveries can pause for two seconds.
     pub(crate) fn may_have_failed_over(&self, since: Time) -> bool {
         Excuse::Unavailable.covers(self.history.faults.nodes(Harm::Separation, since, now()) != 0)
     }
