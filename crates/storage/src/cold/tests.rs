@@ -343,6 +343,34 @@ fn crash_leaves_a_prefix_of_complete_batches() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_write_that_waits_for_a_flush_fails_when_that_flush_finds_the_disk_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = ColdOptions { write_buffer_bytes: 1 << 20, ..ColdOptions::default() };
+    let store = ColdStore::open(dir.path(), &options).unwrap();
+    for number in 0..1000 {
+        std::os::unix::fs::symlink("/dev/full", dir.path().join(format!("{number:06}.blob"))).unwrap();
+    }
+    let chunk = |number| {
+        let mut batch = ColdBatch::new();
+        batch.put_chunk(1, number, b"descriptor", &noise(number, 1 << 20));
+        batch
+    };
+    let [mut first, second, third] = [1, 2, 3].map(chunk);
+    // The flush writes these rows before its first blob, so it fails only after the third batch has begun to wait.
+    (0..200_000u64).for_each(|number| first.put_metadata(&number.to_be_bytes(), b"row"));
+    let (sender, receiver) = std::sync::mpsc::channel();
+    #[expect(clippy::disallowed_methods, reason = "the test must end even if the write does not")]
+    thread::spawn(move || {
+        let result = [first, second, third].into_iter().try_for_each(|batch| store.write(batch));
+        drop(store);
+        sender.send(result)
+    });
+    let error = receiver.recv_timeout(Duration::from_secs(60)).expect("the write ends").unwrap_err();
+    assert!(error.to_string().contains("No space left"), "{error}");
+}
+
+#[test]
 fn scattered_garbage_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

@@ -15,10 +15,11 @@ mod unfinished;
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use rocksdb::{
     Cache, ColumnFamily, DB, DBIterator, ErrorKind, FlushOptions, IteratorMode, ReadOptions, Snapshot,
-    WriteBatch,
+    WriteBatch, WriteOptions,
 };
 
 use super::batch::{BatchOperation, Family};
@@ -31,6 +32,7 @@ use compaction::DeletedChunks;
 
 pub(super) const FORMAT_KEY: &[u8] = b"format";
 const FORMAT: &[u8] = b"2";
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 struct Rocks {
     db: DB,
@@ -110,6 +112,53 @@ impl Rocks {
         Ok([default?, metadata?, queues?, chunks?, data?])
     }
 
+    fn encode(&self, batch: &ColdBatch) -> Result<WriteBatch, StorageError> {
+        let families = self.families()?;
+        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + batch.bytes() / 8);
+        let mut value = Vec::new();
+        for (family, operation) in batch.operations() {
+            for (family, prefix) in locations(family) {
+                let family = families[*family as usize];
+                let stored = |key: &[u8]| [prefix, key].concat();
+                match operation {
+                    BatchOperation::Put(key, [whole, []] | [[], whole]) => {
+                        writes.put_cf(family, stored(key), whole);
+                    }
+                    BatchOperation::Put(key, parts) => {
+                        value.clear();
+                        parts.iter().for_each(|part| value.extend_from_slice(part));
+                        writes.put_cf(family, stored(key), &value);
+                    }
+                    BatchOperation::Delete(key) => writes.delete_cf(family, stored(key)),
+                    BatchOperation::DeleteRange(from, to) => {
+                        writes.delete_range_cf(family, stored(from), stored(to));
+                    }
+                }
+            }
+        }
+        if batch.operations().any(|(family, _)| family == Family::Data) {
+            let mark = self.db.latest_sequence_number().to_be_bytes();
+            for family in [Family::Default, Family::Data] {
+                writes.put_cf(families[family as usize], unfinished::MARK_KEY, mark);
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Returns `false`, and writes nothing, while RocksDB stalls writes for a flush or a compaction.
+    ///
+    /// The caller must do the waiting. If the flush finds the disk full, RocksDB reports that to each new write, but keeps a
+    /// write that it has stalled waiting for free space. The node would then neither work nor stop.
+    fn try_write(&self, writes: WriteBatch) -> Result<bool, StorageError> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        options.set_no_slowdown(true);
+        match self.db.write_opt(writes, &options) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
+            result => result.map(|()| true).map_err(rocksdb_error("write")),
+        }
+    }
+
     fn iterate<'d>(
         &self,
         family: Family,
@@ -151,36 +200,11 @@ impl Engine for Rocks {
     }
 
     fn write(&self, batch: &ColdBatch) -> Result<(), StorageError> {
-        let families = self.families()?;
-        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + batch.bytes() / 8);
-        let mut value = Vec::new();
-        for (family, operation) in batch.operations() {
-            for (family, prefix) in locations(family) {
-                let family = families[*family as usize];
-                let stored = |key: &[u8]| [prefix, key].concat();
-                match operation {
-                    BatchOperation::Put(key, [whole, []] | [[], whole]) => {
-                        writes.put_cf(family, stored(key), whole);
-                    }
-                    BatchOperation::Put(key, parts) => {
-                        value.clear();
-                        parts.iter().for_each(|part| value.extend_from_slice(part));
-                        writes.put_cf(family, stored(key), &value);
-                    }
-                    BatchOperation::Delete(key) => writes.delete_cf(family, stored(key)),
-                    BatchOperation::DeleteRange(from, to) => {
-                        writes.delete_range_cf(family, stored(from), stored(to));
-                    }
-                }
+        while !self.try_write(self.encode(batch)?)? {
+            while !self.try_write(WriteBatch::default())? {
+                std::thread::sleep(STALL_POLL_INTERVAL);
             }
         }
-        if batch.operations().any(|(family, _)| family == Family::Data) {
-            let mark = self.db.latest_sequence_number().to_be_bytes();
-            for family in [Family::Default, Family::Data] {
-                writes.put_cf(families[family as usize], unfinished::MARK_KEY, mark);
-            }
-        }
-        self.db.write_without_wal(writes).map_err(rocksdb_error("write"))?;
         self.note_deleted(batch);
         Ok(())
     }
