@@ -228,13 +228,7 @@ async fn serve(
         systemd::status("converting the data of an earlier release; see `warren cluster status`");
         let serve = |listeners| {
             let effective = Arc::clone(&effective);
-            management::start_for_conversion(
-                node.control(),
-                &config,
-                effective,
-                listeners,
-                management_threads,
-            )
+            management::start(node.control(), &config, effective, listeners, management_threads)
         };
         let control_socket = HttpListener::control_socket(&config.node.data_dir, file_limits);
         let (control_socket, api) = (serve(Vec::from_iter(control_socket)), serve(management.stop().await));

@@ -8,14 +8,13 @@ use axum::response::{IntoResponse, Response};
 use hyper::Request;
 
 use crate::health::ALIVE;
-use crate::http::{Api, ApiError};
-use crate::router::router;
+use crate::http::ApiError;
 
 const PATHS: [&str; 5] =
     [ALIVE, "/api/cluster", "/api/cluster/status", "/api/cluster/forget", "/api/cluster/continue-alone"];
 
-pub(super) fn limited_router(api: Api) -> Router {
-    router(api, Router::new()).layer(from_fn(refuse_other_paths))
+pub(super) fn limit(routes: Router) -> Router {
+    routes.layer(from_fn(refuse_other_paths))
 }
 
 /// The refusal precedes the login, so it names no node.

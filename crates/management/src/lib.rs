@@ -38,6 +38,8 @@ pub use local::ProcessRequest;
 /// Serves the HTTP API and the web UI on these listeners until [`HttpServer::stop`]. `effective` contains the
 /// effective settings, which change when the configuration is reloaded. HTTP requests run on `threads`, AMQP over
 /// WebSocket runs on the threads of the caller.
+///
+/// A server that starts while the node converts its data offers only the status of the cluster and the removal of lost nodes.
 #[must_use]
 pub fn start(
     control: Control,
@@ -46,21 +48,9 @@ pub fn start(
     listeners: Vec<HttpListener>,
     threads: &Handle,
 ) -> HttpServer {
-    let api = http::Api::new(control, config, effective);
-    HttpServer::start(router::router(api, Router::new()), listeners, threads)
-}
-
-/// Like [`start`], while the node converts its data. Only the status of the cluster and the removal of lost nodes work.
-#[must_use]
-pub fn start_for_conversion(
-    control: Control,
-    config: &Config,
-    effective: Arc<ArcSwap<EffectiveConfig>>,
-    listeners: Vec<HttpListener>,
-    threads: &Handle,
-) -> HttpServer {
-    let api = http::Api::new(control, config, effective);
-    HttpServer::start(conversion::limited_router(api), listeners, threads)
+    let is_converting = control.is_converting();
+    let routes = router::router(http::Api::new(control, config, effective), Router::new());
+    HttpServer::start(if is_converting { conversion::limit(routes) } else { routes }, listeners, threads)
 }
 
 /// Like [`start`], for the control socket. It has further paths; some of them send a request to `process`.

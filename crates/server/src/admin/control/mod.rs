@@ -262,6 +262,12 @@ impl Control {
             || policies::missing_trace_stream(command, &topology).is_some()
     }
 
+    /// Returns whether the node still has to convert the data of an earlier release.
+    #[must_use]
+    pub fn is_converting(&self) -> bool {
+        self.shared.conversion.is_pending()
+    }
+
     /// Returns whether the node has begun to stop.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
