@@ -56,6 +56,9 @@ struct Consumer {
     /// For an auto-delete queue: the deletion that its end may cause.
     deletion: Option<ChangeId>,
     is_active: bool,
+    /// The number of its deliveries in `Channel::unsettled`. Counting them for each delivery would take minutes if many
+    /// consumers read a stream.
+    unsettled: usize,
     /// Since when the client has had a consumer on this queue without a break.
     consuming_since: u64,
 }
@@ -205,7 +208,7 @@ impl Channel {
         let (messages, settlements) = std::mem::take(&mut self.transaction);
         if !commits {
             model.rolled_back(&messages);
-            self.unsettled.extend(settlements.into_iter().map(|(tag, held, _)| (tag, held)));
+            settlements.into_iter().for_each(|(tag, held, _)| self.hold(tag, held));
             return self.call(&Encoder::method(90, 30));
         }
         let settled: Vec<_> = settlements.iter().map(|(_, held, how)| (held.id, held.place, *how)).collect();
@@ -225,12 +228,26 @@ impl Channel {
         let deletion =
             id.filter(|_| queue.has(Feature::AutoDelete)).map(|id| model.deletes(id, Origin::LastConsumer));
         let consuming_since = self.consuming_since(place).unwrap_or_else(now);
-        self.consumers.push(Consumer { place, removal, deletion, is_active: true, consuming_since });
+        self.consumers.push(Consumer {
+            place,
+            removal,
+            deletion,
+            is_active: true,
+            unsettled: 0,
+            consuming_since,
+        });
     }
 
     /// Partitions sort the workers of a connection by their tags, so these begin with the channel.
     fn tag_of(&self, consumer: usize) -> String {
         format!("{}-{consumer}", self.id)
+    }
+
+    fn hold(&mut self, tag: u64, held: Held) {
+        if let Some(consumer) = held.consumer {
+            self.consumers[consumer].unsettled += 1;
+        }
+        self.unsettled.insert(tag, held);
     }
 
     fn report_settlement(&self, held: Held, how: Settlement, model: &mut Model) {
@@ -271,6 +288,9 @@ impl Channel {
         let is_multiple = skip == 0 && how == Settlement::Ack && !self.spec.is_transactional;
         for tag in &tags {
             let held = self.unsettled.remove(tag).unwrap();
+            if let Some(consumer) = held.consumer {
+                self.consumers[consumer].unsettled -= 1;
+            }
             if self.spec.is_transactional {
                 self.transaction.1.push((*tag, held, how));
             } else {
@@ -404,12 +424,13 @@ impl Channel {
         if no_ack {
             return model.settled(id, place, Settlement::Ack, self.id, now(), None);
         }
-        self.unsettled.insert(tag, Held { id, place, consumer, delivered: now() });
+        self.hold(tag, Held { id, place, consumer, delivered: now() });
         if self.acknowledges_everything && self.is_usable() {
             self.settle(0, 1, Settlement::Ack, model);
         }
-        let held = self.unsettled.values().filter(|held| consumer.is_some() && held.consumer == consumer);
-        let (held, messages) = (held.clone().count(), held.map(|held| (held.id, held.delivered)));
+        let held = consumer.map_or(0, |consumer| self.consumers[consumer].unsettled);
+        let messages = self.unsettled.values().filter(|held| held.consumer == consumer);
+        let messages = messages.map(|held| (held.id, held.delivered));
         if held >= self.spec.prefetch.into() {
             let fits = held == usize::from(self.spec.prefetch) || model.may_exceed_prefetch(place, messages);
             model.require(Rule::Prefetch, fits, || {
