@@ -195,6 +195,10 @@ impl DeadLetters {
                 .get(&seq)
                 .is_some_and(|number| *number < self.first_commit);
         }
+        // A length limit can push out any message, and the log does not say when. Its TTL may have ended since then.
+        if states.limits().may_drop() {
+            return states.may_have_left(seq);
+        }
         let was_due = |(message, _): (batch::Message<'_>, usize)| {
             let by_queue_ms =
                 options.settings.message_ttl_ms.map(|ttl_ms| message.enqueued_ms.saturating_add(ttl_ms));

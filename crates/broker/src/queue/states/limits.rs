@@ -60,6 +60,11 @@ impl Limits {
         self.overflow != Overflow::DropHead
     }
 
+    /// Whether new messages can push out older ones.
+    pub(in crate::queue) fn may_drop(&self) -> bool {
+        (self.length != u64::MAX || self.counts_bytes()) && !self.may_reject()
+    }
+
     pub(in crate::queue) fn must_drop(&self, ready: u64) -> bool {
         self.exceeded_by(ready, self.ready_bytes) && self.overflow == Overflow::DropHead
     }

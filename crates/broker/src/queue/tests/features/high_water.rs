@@ -101,6 +101,19 @@ fn dead_letters_that_became_due_during_an_outage_are_not_marked() {
     assert!(stored.queue.may_have_sent(0, DeathReason::Expired, &message));
 }
 
+#[test]
+fn a_length_limit_may_have_sent_a_message_that_dies_for_another_reason_after_a_crash() {
+    let limited = Options { dead_letters: true, ..Options::default() }
+        .with(|it| (it.message_ttl_ms, it.max_length) = (Some(30_000), Some(1)));
+    let mut stored = StoredQueue::new(Options { durable: true, logs_high_water_marks: true, ..limited });
+    let message = stored.batch([Numbered::new(0)]).records;
+    stored.publish([Numbered::new(0)]);
+    stored.now_ms += 600_000;
+    stored.change_leader();
+    assert!(stored.queue.may_have_sent(0, DeathReason::Expired, &message));
+    assert!(stored.queue.may_have_sent(0, DeathReason::Rejected, &message));
+}
+
 proptest! {
     #[test]
     fn each_repetition_is_marked(
