@@ -64,6 +64,10 @@ fn a_cluster_converts_its_data_when_the_missing_member_is_forgotten() {
     let mut nodes = stopped_cluster();
     (0..2).for_each(|index| nodes.start_node(index));
     assert_waiting_for_the_last_node(&nodes);
+    let refusal = || nodes.command(0, &["forget", "node2"]).expect_err("node2 is up");
+    eventually("a leader to refuse it", || {
+        refusal().contains("wait for the end of the conversion").then_some(())
+    });
     nodes.forget(2);
     assert_converted(&nodes);
 }

@@ -65,11 +65,11 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.node == self.reporting_node)?.cluster_versions.conversion
     }
 
-    /// Returns whether the earlier release may refuse the data of some member. A node that is down may have gone one stage
-    /// further than the others.
+    /// Returns whether some member reports that the earlier release refuses its data.
     #[must_use]
     pub fn has_conversion_begun(&self) -> bool {
-        self.nodes.iter().any(|node| node.cluster_versions.conversion > Some(ConversionStage::Waiting))
+        let mut stages = self.nodes.iter().filter_map(|node| node.cluster_versions.conversion);
+        stages.any(|stage| !matches!(stage, ConversionStage::Waiting | ConversionStage::Ready))
     }
 
     /// Returns why the node that collected the status cannot begin the next stage of its conversion, as a text for the

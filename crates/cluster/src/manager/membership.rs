@@ -202,8 +202,10 @@ impl<E: Environment> MemberChanges<E> {
         let (node, known) = self.local.find_node(name_or_id)?;
         let name = describe_node(&known);
         if self.local.is_up(node) {
+            let is_converting = self.local.environment.versions().conversion.is_some();
             return Err(Rejection::permanent(format!(
-                "{name} is up; to remove it, use: {}",
+                "{name} is up; to remove it, {}use: {}",
+                if is_converting { "wait for the end of the conversion, and " } else { "" },
                 AdvisedCommand::RemoveNode { node: &known.name }.line().unwrap_or_default()
             )));
         }

@@ -69,7 +69,7 @@ fn check_disk_space(config: &Config, written_bytes: u64) -> Result<(), StartErro
     let needed_bytes = written_bytes.saturating_add(config.disk.free_bytes_min);
     if usable_bytes < needed_bytes {
         let missing_bytes = needed_bytes - usable_bytes;
-        return Err(StartError::NoSpaceToConvert { dir: dir.clone(), needed_bytes, missing_bytes });
+        return Err(StartError::NoSpaceToConvert { dir: dir.clone(), missing_bytes });
     }
     Ok(())
 }
@@ -244,6 +244,19 @@ mod tests {
         // After a restart, a node catches up with the others.
         assert_eq!(obstacle([Resuming, Converted, Converted]), None);
         assert_eq!(status([Some(Converted), None, Some(Converted)]).conversion_obstacle(), None);
+    }
+
+    #[test]
+    fn a_conversion_has_not_begun_while_the_ready_members_wait_for_another() {
+        assert!(!status([Ready, Ready, Waiting].map(Some)).has_conversion_begun());
+        assert!(status([Ready, Converting, Ready].map(Some)).has_conversion_begun());
+        assert!(status([Waiting, Resuming, Waiting].map(Some)).has_conversion_begun());
+    }
+
+    #[test]
+    fn the_error_asks_for_no_less_space_than_is_missing() {
+        let error = StartError::NoSpaceToConvert { dir: "data".into(), missing_bytes: (3 << 20) + 1 };
+        assert!(error.to_string().contains("Free 4 MiB more"), "{error}");
     }
 
     #[test]

@@ -4,7 +4,6 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use warren_broker::readable;
 use warren_storage::StorageError;
 
 use warren_node::base::shutdown::Shutdown;
@@ -23,13 +22,12 @@ pub enum StartError {
     #[error("{0}")]
     Cluster(String),
     #[error(
-        "not enough disk space to convert the data of an earlier release in '{dir}': the node needs {needed}, \
-         including disk.free_bytes_min. Free {missing} more or lower that setting, and start the node again",
+        "not enough disk space to convert the data of an earlier release in '{dir}'. Free {missing_mib} MiB more or \
+         lower disk.free_bytes_min, and start the node again",
         dir = .dir.display(),
-        needed = readable::bytes(*.needed_bytes),
-        missing = readable::bytes(*.missing_bytes)
+        missing_mib = .missing_bytes.div_ceil(1 << 20)
     )]
-    NoSpaceToConvert { dir: PathBuf, needed_bytes: u64, missing_bytes: u64 },
+    NoSpaceToConvert { dir: PathBuf, missing_bytes: u64 },
     /// Another operation of the system failed.
     #[error("{0}")]
     System(String),
