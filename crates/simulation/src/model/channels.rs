@@ -143,10 +143,9 @@ impl Model {
         if self.setup.nodes == 1 {
             return faults.any(Harm::End, from, to) && faults.may_have_ended(0, *opened, to);
         }
-        [spec.node]
-            .into_iter()
-            .chain(self.home_of(queue))
-            .any(|node| faults.hit(node, Harm::Separation, from, to))
+        let is_separated = |node| faults.hit(node, Harm::Separation, from, to);
+        is_separated(spec.node)
+            || self.home_of(queue).map_or_else(|| faults.may_keep_separated_leader(from, to), is_separated)
     }
 
     /// Whether deliveries may have been lost between the queue and the node of a channel, also with a leader that has failed.

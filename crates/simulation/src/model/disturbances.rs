@@ -67,7 +67,7 @@ impl Disturbances {
     pub(super) fn begin(&mut self, harm: Harm, nodes: Nodes, aftermath_ms: u64) {
         let recovery_ms = self.recovery_ms + aftermath_ms;
         let mut lasting = self.all.iter().rev().take_while(|it| it.repaired == Time::MAX);
-        if !lasting.any(|it| it.harm >= harm && it.nodes & nodes == nodes && it.recovery_ms >= recovery_ms) {
+        if !lasting.any(|it| it.harm == harm && it.nodes & nodes == nodes && it.recovery_ms >= recovery_ms) {
             self.all.push(Disturbance { harm, nodes, began: now(), repaired: Time::MAX, recovery_ms });
         }
     }
@@ -88,6 +88,19 @@ impl Disturbances {
     /// Returns the nodes that have suffered at least this harm at some time in a span.
     pub(super) fn nodes(&self, harm: Harm, from: Time, to: Time) -> Nodes {
         self.during(harm, from, to).fold(0, |nodes, it| nodes | it.nodes)
+    }
+
+    /// Whether a node was separated in a span while another one was out too. If it has led a group, the group may have had
+    /// no majority to replace it, so that it is still the leader when its links return.
+    pub(super) fn may_keep_separated_leader(&self, from: Time, to: Time) -> bool {
+        let outages = || self.during(Harm::Separation, from, to);
+        outages().filter(|leader| leader.harm == Harm::Separation).any(|leader| {
+            outages().any(|other| {
+                other.nodes & !leader.nodes != 0
+                    && other.began <= leader.repaired
+                    && leader.began <= other.repaired
+            })
+        })
     }
 
     pub(super) fn begin_rejoin(&mut self, node: NodeId) {
