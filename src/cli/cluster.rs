@@ -51,9 +51,6 @@ enum ClusterCommand {
     Leave {
         /// Name of the node [default: the connected node]
         node: Option<String>,
-        /// Leave even if this deletes queues whose only replica is on the node
-        #[arg(long)]
-        force: bool,
         /// Do not wait until the node has left
         #[arg(long)]
         no_wait: bool,
@@ -114,13 +111,13 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
             let runtime = runtime.map_err(|error| CliError::usage(format!("cannot start: {error}")))?;
             runtime.block_on(join_cluster(access.node_config()?, seed)).map_err(CliError::usage)?
         }
-        ClusterCommand::Leave { node, force, no_wait } => {
+        ClusterCommand::Leave { node, no_wait } => {
             let name = node.as_deref().unwrap_or("the connected node");
             access.confirm(&format!("remove {name} from the cluster"))?;
-            leave(&access.client()?, node.as_deref(), force, no_wait)?
+            leave(&access.client()?, node.as_deref(), no_wait)?
         }
         ClusterCommand::Forget { node } => {
-            access.confirm(&format!("remove {node} from the cluster, and delete its unreplicated queues"))?;
+            access.confirm(&format!("remove {node} from the cluster"))?;
             send("forget", json!({"node": node}))?
         }
         ClusterCommand::ContinueAlone => {
@@ -197,7 +194,7 @@ fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Re
 }
 
 /// Removes a node from the cluster and waits until it has left.
-fn leave(client: &ApiClient, node: Option<&str>, force: bool, no_wait: bool) -> Result<String, CliError> {
+fn leave(client: &ApiClient, node: Option<&str>, no_wait: bool) -> Result<String, CliError> {
     let before = status(client, false)?;
     let find_leaving = |status: &ClusterStatus| {
         let is_leaving = |number: u16, name: &str| match node {
@@ -206,7 +203,7 @@ fn leave(client: &ApiClient, node: Option<&str>, force: bool, no_wait: bool) -> 
         };
         status.nodes.iter().find(|member| is_leaving(member.node, &member.name)).cloned()
     };
-    let text = send(client, "leave", &json!({"node": node, "force": force}))?;
+    let text = send(client, "leave", &json!({"node": node}))?;
     if no_wait {
         return Ok(text);
     }

@@ -26,8 +26,6 @@ pub enum Exit {
     DeadLettered,
     /// Stored elsewhere by a message job.
     Moved,
-    /// Stored by the replicated successor of the queue.
-    Migrated,
     /// Stored by its target queues after its delay.
     Due,
     /// A half message that its target queues have stored.
@@ -56,12 +54,11 @@ pub enum Exit {
 }
 
 /// The exits that users cause or ask for, with their names in the HTTP API and in metrics.
-const EXPECTED: [(Exit, &str); 18] = [
+const EXPECTED: [(Exit, &str); 17] = [
     (Exit::Acknowledged, "acknowledged"),
     (Exit::NoAck, "no_ack"),
     (Exit::DeadLettered, "dead_lettered"),
     (Exit::Moved, "moved"),
-    (Exit::Migrated, "migrated"),
     (Exit::Due, "due"),
     (Exit::Committed, "committed"),
     (Exit::Rescheduled, "rescheduled"),

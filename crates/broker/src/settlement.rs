@@ -25,8 +25,6 @@ pub enum Settlement {
     /// Such reasons repeat without regard to the message. If they counted as failures, an unstable link or a full queue
     /// of results would use up the delivery limit of all prefetched messages within seconds.
     Withdraw,
-    /// Stored by the replicated successor of the queue. Never sent to another node.
-    Migrate,
 }
 
 impl Settlement {

@@ -26,8 +26,6 @@ pub enum Source {
     HalfMessage(CommitKey),
     /// All messages of a transaction for this queue, from the queue that has decided it. The key identifies a repetition.
     Transaction(CommitKey),
-    /// Messages of the queue's predecessor, which were requeued this number of times.
-    Migration { requeues: u32 },
     /// An operator's copy.
     Copy,
     /// An operator's move, redrive or retry.
@@ -88,9 +86,7 @@ impl Source {
             Self::Publisher | Self::Shovel => (WhenFull::Overflow, true, true, Storage::New),
             Self::DeadLetters | Self::AtLeastOnce => (WhenFull::Overflow, false, false, Storage::Stored),
             Self::Transaction(_) => (WhenFull::Store, false, true, Storage::Admitted),
-            Self::HalfMessage(_) | Self::Migration { .. } => {
-                (WhenFull::Store, false, false, Storage::Admitted)
-            }
+            Self::HalfMessage(_) => (WhenFull::Store, false, false, Storage::Admitted),
             Self::Copy => (WhenFull::Refuse, true, false, Storage::Copied),
             Self::Move | Self::Relief => (WhenFull::Refuse, true, false, Storage::Moved),
             Self::FanOut => (WhenFull::Overflow, true, false, Storage::Moved),

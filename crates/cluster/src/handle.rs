@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use warren_broker::ids::{GroupId, METADATA_GROUP, MailboxLayout, NodeId, QueueId, RunNumber};
 use warren_node::base::cluster::{ClusterState, GroupNodes, LocalGroups, OtherNodes};
 use warren_node::base::connections::replies::RemoteReply;
@@ -63,10 +63,8 @@ pub struct Cluster {
     pub manager: Arc<Mailbox<ManagerInput>>,
     /// Mailbox of the task that writes rescued messages to files.
     pub rescues: Mailbox<Rescue>,
-    /// Notified when the policies of queues may have changed.
-    pub(crate) policies_changed: Notify,
-    /// Locked for reading while a batch of a queue migration may be in both queues, and for writing by a node that stops.
-    pub(crate) migration_batches: Arc<tokio::sync::RwLock<()>>,
+    /// The groups that new queues avoid; see `maintenance::majorities`.
+    pub(crate) groups_without_majority: Mutex<Vec<GroupId>>,
     /// This node has applied the metadata log up to this index.
     metadata_index: AtomicU64,
 }
@@ -103,8 +101,7 @@ impl Cluster {
             queue_server: Arc::new(Mailbox::new(mailbox_bytes)),
             manager,
             rescues: Mailbox::new(mailbox_bytes),
-            policies_changed: Notify::new(),
-            migration_batches: Arc::default(),
+            groups_without_majority: Mutex::default(),
             metadata_index: AtomicU64::new(0),
         }
     }

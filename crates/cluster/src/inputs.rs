@@ -37,6 +37,8 @@ pub enum GroupInput {
         /// The metadata index that the node has applied. It travels with the queues, because a group that knew the index
         /// but not yet the queue would confirm publishes for it as if it had been deleted.
         index: u64,
+        /// A conversion has written the changed queues to the cold store.
+        is_converted: bool,
     },
     /// Writes the complete state to the cold store. Replies when the data was handed over; [`Self::Flushed`]
     /// follows when it is durable.

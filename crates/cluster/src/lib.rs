@@ -6,7 +6,6 @@
 //! - `raft_driver`: the part that all Raft groups share
 //! - `groups`: one task for each Raft group that owns queues
 //! - `queue_client`, `queue_server`: access to queues on other nodes; `queue_requests`: the requests
-//! - `queue_migration`: moves messages when a queue is migrated to a replicated type
 //! - `snapshots`: sends and receives snapshots for members that are too far behind
 //! - `repair`: restarts a node whose cold store must be rebuilt
 //! - `rescue`: keeps the messages of a replica that has more than the group's leader
@@ -30,7 +29,6 @@ pub mod metadata;
 pub mod metadata_command;
 pub mod peer;
 pub mod queue_client;
-pub mod queue_migration;
 pub mod queue_requests;
 pub mod queue_server;
 pub(crate) mod raft_driver;

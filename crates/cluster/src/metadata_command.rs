@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_broker::codec::{self, DecodeError};
-use warren_broker::ids::{NodeId, QueueId, RunNumber};
+use warren_broker::ids::{GroupId, NodeId, QueueId, RunNumber};
 use warren_broker::topology::Command;
 
 use warren_node::base::cluster::placement::Placement;
@@ -40,6 +40,18 @@ pub enum MetadataCommand {
     /// Reports that the sender has panicked at a command of an earlier entry. It changes nothing; the nodes count these
     /// reports (`metadata/refusals.rs`).
     Panicked { index: u64, position: usize },
+    /// Like [`Self::Topology`], while some groups have no majority. New queues avoid them.
+    TopologyInOutage { command: Command, unavailable_groups: Vec<GroupId> },
+}
+
+impl MetadataCommand {
+    /// Returns the change of the topology, if this is one.
+    pub(crate) fn topology(&self) -> Option<&Command> {
+        match self {
+            Self::Topology(command) | Self::TopologyInOutage { command, .. } => Some(command),
+            _ => None,
+        }
+    }
 }
 
 /// Result of a successful command. Stored until the sender has received it.

@@ -35,7 +35,7 @@ pub struct ClusterConfig {
     pub seeds: Vec<String>,
     /// Number of Raft groups for replicated queues. Only used by the node that creates the cluster.
     pub groups: u16,
-    /// Number of replicas of each replicated queue, limited by the number of nodes.
+    /// Number of replicas of each replicated queue, limited by the number of nodes; 0 means three, or five from five nodes on.
     pub replicas: u16,
     /// The group of machines that may fail together with this one.
     pub zone: Option<String>,
@@ -120,13 +120,19 @@ impl ClusterConfig {
         let tick_ms: u32 = section.number("tick_ms", 10..=1000)?;
         // With fewer than four ticks per election timeout, one late heartbeat would start an election.
         let election_ms: u32 = section.number("election_timeout_ms", 4 * i64::from(tick_ms)..=60_000)?;
+        let replicas = section.number("replicas", 0..=9)?;
+        if matches!(replicas, 1 | 2) {
+            let allowed =
+                "0, or in the range 3 to 9, because fewer replicas do not survive the loss of a node";
+            return Err(section.invalid("replicas", allowed));
+        }
         Ok(Self {
             bind,
             advertise,
             client_address: section.parse_optional("client_address", &HOST_AND_PORT)?,
             seeds: section.parse_list("seeds", &HOST_AND_PORT)?,
             groups: section.number("groups", 1..=256)?,
-            replicas: section.number("replicas", 1..=9)?,
+            replicas,
             zone: section.parse_optional("zone", &NODE_NAME)?,
             rebuild_after_s: section.number("rebuild_after_s", 0..=31_536_000)?,
             slow_disk_ms: section.number("slow_disk_ms", 50..=3_600_000)?,

@@ -114,7 +114,7 @@ fn reason(entry: &Entry, entries: &Entries) -> Option<(&'static str, &'static st
             ("Warren always accepts passwords; to prevent their use, create users without one", USERS)
         }
         (key, count) if REPLICAS.contains(&key) && !["1", "2", "3"].contains(&count) => (
-            "queues would get only three replicas; in a cluster, set cluster.replicas instead",
+            "queues may get only three replicas; in a cluster, set cluster.replicas instead",
             "docs/guides/clusters.md",
         ),
         ("-config", _) => ("Warren does not read this file; move its settings to advanced.config", REFERENCE),

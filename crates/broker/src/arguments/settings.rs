@@ -99,7 +99,7 @@ pub enum Overflow {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QueueType {
-    /// Not replicated.
+    /// In a cluster, it is replicated if it is durable or mirrored.
     #[default]
     Classic,
     /// Replicated in a cluster. Always durable, never exclusive or auto-delete.

@@ -37,7 +37,11 @@ impl PolicyPreview {
                 preview.objects.push((object.kind, Arc::clone(&object.name)));
             }
             let next = next.map(|next| &**next);
-            for warning in [loss(object, next), exclusion(policy, object, next)].into_iter().flatten() {
+            for warning in
+                [loss(object, next), exclusion(policy, object, next), too_late(policy, object, next)]
+                    .into_iter()
+                    .flatten()
+            {
                 affected
                     .entry((object.kind == ObjectKind::Exchange, warning))
                     .or_default()
@@ -88,6 +92,15 @@ fn exclusion(policy: &Policy, object: &MatchedObject, next: Option<&Policy>) -> 
             )
         }),
     }
+}
+
+fn too_late(policy: &Policy, object: &MatchedObject, next: Option<&Policy>) -> Option<String> {
+    let applies = next.is_some_and(|next| next.name == policy.name);
+    (object.is_unmirrored && applies && policy.definition.contains_key("ha-mode")).then(|| {
+        "ha-mode has no effect, because a queue that is not durable is mirrored only if the policy exists at its \
+         declaration. Delete these queues, and declare them again."
+            .to_owned()
+    })
 }
 
 /// Whether objects of this kind use a policy key.

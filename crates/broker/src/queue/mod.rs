@@ -11,7 +11,7 @@
 //! - `states`: which messages are ready, unacknowledged or withheld; length limits
 //! - `kinds`: ordinary queues, groups and tenants, streams, and the queues of exchanges
 //! - `incoming`: new messages; `transactions`: those of commits
-//! - `ranks`: the lane for each message; `migration`: a queue that replaces another one
+//! - `ranks`: the lane for each message
 //! - `consumers`: their capacity and order, and their settlements
 //! - `expiry`: due times and dead letters; `deletion`: queues that delete themselves
 //! - `cold_storage`: which messages leave memory; `read_ahead`: which stay, or come back before they are needed
@@ -29,7 +29,6 @@ mod incoming;
 #[cfg(any(test, all(debug_assertions, feature = "small-limits")))]
 mod invariants;
 mod kinds;
-mod migration;
 mod operators;
 mod options;
 mod ranks;
@@ -67,7 +66,6 @@ pub use kinds::{
     RetainedPage, StreamStats, TenantInfo, TenantStats, WaitingStats,
 };
 use kinds::{Kind, holders, retained};
-pub use migration::MigrationState;
 pub use operators::browse::{
     BrowsePage, BrowseRequest, BrowsedMessage, MessageState, RecordLocation, is_before_ends,
 };
@@ -79,11 +77,10 @@ pub use operators::poison::{LOOP_REQUEUES_MIN, POISON_REQUEUES_MIN};
 pub use operators::sizes::Sizes;
 use operators::{image, obstacles, poison};
 pub use options::Options;
-pub use ranks::MIGRATED_PRIORITY_MAX;
 pub use states::Delivered;
 pub use store::{
-    Changes, ChunkData, ChunkSize, ChunkWrite, CommitKey, Digest, SegmentImage, SeqRange, chunk_fits,
-    compact_chunk, join_parts, measure_chunk, part_count, record, records_in_chunk,
+    Changes, ChunkData, ChunkSize, ChunkWrite, CommitKey, Digest, Renumbering, SegmentImage, SeqRange,
+    chunk_fits, compact_chunk, join_parts, measure_chunk, part_count, record, records_in_chunk,
 };
 use transactions::commits;
 pub use transactions::commits::{CommitPart, ForwardedPart, Forwards, PartRefusal, Reserved};
@@ -135,8 +132,7 @@ impl Queue {
     fn lead(mut store: Store, options: Options, delivered: Option<&Delivered>, now_ms: u64) -> Self {
         store.begin_leading(options.durable, now_ms);
         let states = MessageStates::new(store, &options, delivered, now_ms);
-        let are_tokens_in_doubt = options.is_successor() && !states.store.has_tables();
-        let pending_start = Some(Start { are_tokens_in_doubt, ..Start::default() });
+        let pending_start = Some(Start::default());
         let core = Core { states, last_used_ms: now_ms, pending_start, ..Core::default() };
         let mut queue = Self { core, kind: Kind::default() };
         queue

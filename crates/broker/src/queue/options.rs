@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{MigrationState, Priorities};
+use super::Priorities;
 
 use warren_protocol::properties;
 
@@ -35,8 +35,6 @@ pub struct Options {
     pub priorities: Option<Priorities>,
     /// An operator has paused deliveries. Publishing is still possible.
     pub paused: bool,
-    /// Whether the queue replaces another one, whose messages are delivered first.
-    pub migration: MigrationState,
 }
 
 impl Options {
@@ -90,12 +88,10 @@ impl Options {
     }
 
     /// Whether deliveries say how often they were requeued. All queues count that, but an ordinary classic queue of
-    /// RabbitMQ adds no header, and consumers that publish a message again would pass it on. A migration needs the counts.
+    /// RabbitMQ adds no header, and consumers that publish a message again would pass it on.
     #[inline]
     pub(super) fn shows_requeues(&self) -> bool {
-        self.settings.delivery_limit.is_some()
-            || self.settings.retry.schedule().is_some()
-            || self.is_replaced()
+        self.settings.delivery_limit.is_some() || self.settings.retry.schedule().is_some()
     }
 }
 

@@ -76,8 +76,7 @@ pub(super) fn note_load(core: &mut Core, at: SegmentPosition, now_ms: u64) {
     core.states.allowance = allowance;
 }
 
-/// Returns the segments with the next messages. Segments that wait for older messages are skipped. Otherwise the
-/// segments after them would be loaded, dropped and loaded again without end.
+/// Returns the segments with the next messages.
 pub(super) fn next_segments(core: &Core) -> impl Iterator<Item = SegmentPosition> {
     next_segments_in(core, 0..core.states.lanes().count())
 }
@@ -90,14 +89,13 @@ fn next_segments_in(core: &Core, searched: Range<usize>) -> impl Iterator<Item =
         Layout { tenants: Some(_), .. } => (1, usize::MAX),
         _ => (usize::MAX, CHUNKS_READ_AHEAD + 1),
     };
-    let in_turn = searched.filter(|lane| !core.options.must_lane_wait(lanes.get(*lane).base()));
     let of_lane = move |lane| {
         let state = lanes.get(lane);
         let start = state.position_from(next_in_turn(core, state.base()));
         let all = (start..state.segments().len()).map(move |index| SegmentPosition { lane, index });
         all.filter(|at| next_in_segment(core, *at).is_some()).take(per_lane)
     };
-    in_turn.flat_map(of_lane).take(count)
+    searched.flat_map(of_lane).take(count)
 }
 
 /// Returns the number at which delivery continues in the lane of `from`, but not before `from`. With groups or

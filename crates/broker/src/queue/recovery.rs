@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::consumers::throttle;
 use super::incoming::producers;
 use super::kinds::stream::commands;
-use super::store::{Change, ChunkWrite, HighWaterMarks, Segment};
+use super::store::{Change, ChunkWrite, HighWaterMarks, Lane, Segment};
 use super::transactions::commits;
 use super::{Changes, Delivered, Digest, Effect, MemoryPressure, Queue, cold_storage, read_ahead};
 use crate::seq_set::SeqSet;
@@ -156,6 +156,19 @@ impl Queue {
                 Some(Start { are_tokens_in_doubt: delivered.is_none(), ..Start::default() });
         }
         self.drop_idle_lanes();
+    }
+
+    /// Prepares a recovered queue of one node for a Raft group. Its leaders learn only from the row which messages may have
+    /// left, and would otherwise mark the whole backlog as redelivered.
+    pub fn record_high_water_marks(&mut self) {
+        let core = &mut self.core;
+        if core.options.is_stream() {
+            return;
+        }
+        let states = &core.states;
+        let head = |lane: &Lane| lane.next_alive(lane.base());
+        let may_have_sent = states.lanes().iter().filter_map(head).any(|(_, seq)| states.may_have_left(seq));
+        core.states.log_known_marks(true, if may_have_sent { core.dead_letters.sent_until_ms } else { 0 });
     }
 
     /// Treats a recovered queue as if it had no high-water marks, because records that counted as synced may be lost.

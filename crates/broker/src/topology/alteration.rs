@@ -182,8 +182,7 @@ fn why_fixed(queue: &QueueEntry, name: &str) -> Option<&'static str> {
         Some(_) if queue.mqtt_use().is_some() => "the queue belongs to an MQTT session; use a policy instead",
         Some(setting) if setting.is_alterable() => return None,
         Some(_) if name == "x-queue-type" => {
-            "a queue keeps its type. To replicate a classic queue, set a policy with ha-mode; otherwise declare a new \
-             queue, and move the messages with `warren move`"
+            "a queue keeps its type. Declare a new queue, and move the messages with `warren move`"
         }
         Some(_) if name == "x-quorum-initial-group-size" => {
             "to get more replicas, set a policy with target-group-size, or with ha-mode for a classic queue"
@@ -267,9 +266,7 @@ pub(super) fn alter_queue(
     if queue == *old {
         return Ok(Outcome::default());
     }
-    let predecessor = queues.add_predecessor(&queue);
-    let mut outcome = vhost.change_queue(queue, queues);
-    outcome.changed_queues.extend(predecessor);
+    let outcome = vhost.change_queue(queue, queues);
     // The number of replicas of a stream may have changed, as it can with a policy.
     Ok(Outcome { affects_policies: true, ..outcome })
 }

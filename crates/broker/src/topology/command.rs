@@ -129,11 +129,9 @@ pub enum Command {
     DeleteTransientQueues { node: NodeId },
     /// Deletes the queues of a node that will never return.
     ForgetNode { node: NodeId },
-    /// Creates a replicated successor for a queue with a single replica. No effect if the queue does not
-    /// exist or has a successor already.
+    /// Only in logs of cluster version 1.
     StartMigration { id: QueueId },
-    /// Marks a migration as complete: the successor has received all messages. No effect if the queue does
-    /// not exist.
+    /// Only in logs of cluster version 1.
     CompleteMigration { id: QueueId },
     /// Switches to newer formats. The caller has checked that all nodes support them. No effect if the version is
     /// in use already.
@@ -188,6 +186,20 @@ impl Destination {
 }
 
 impl Command {
+    /// Whether the command may create a queue, also an internal one.
+    #[must_use]
+    pub fn may_create_queue(&self) -> bool {
+        matches!(
+            self,
+            Self::DeclareQueue { .. }
+                | Self::DeclareExchange { .. }
+                | Self::SetPolicy { .. }
+                | Self::CreateUndeliverableQueue { .. }
+                | Self::CreateRetainedQueue { .. }
+                | Self::MqttSession(_)
+        )
+    }
+
     /// Declares a queue without arguments.
     pub fn declare_queue(vhost: &str, name: &str, durable: bool) -> Self {
         Self::DeclareQueue {

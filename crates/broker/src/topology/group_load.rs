@@ -1,7 +1,7 @@
 //! Counts the queues of each Raft group and the replicas that they ask for. A new replicated queue goes to the group
 //! with the fewest queues.
 //!
-//! The choice depends only on the declared queues, so all nodes make the same one. The ID of a queue always tells its
+//! The choice depends only on the command and the declared queues, so all nodes make the same one. The ID of a queue always tells its
 //! group, because a node that deletes its replica of a group must recognize stored queues whose declarations it has
 //! not received. A new queue therefore gets the next ID that belongs to the chosen group, and the IDs before it are
 //! never used.
@@ -99,13 +99,13 @@ impl GroupLoad {
     /// that each declare as many queues as there are groups would all have their first queue in the same group, and
     /// that is often the busy one.
     ///
-    /// The groups in `avoided` come last.
-    pub(super) fn choose_id(&self, next_id: u64, avoided: &[GroupId]) -> u64 {
+    /// The `unavailable` groups come last, and the `avoided` ones before them.
+    pub(super) fn choose_id(&self, next_id: u64, unavailable: &[GroupId], avoided: &[GroupId]) -> u64 {
         let groups = u16::try_from(self.0.len()).unwrap_or(u16::MAX);
         let rank = |id: &u64| {
             let group = group_of(QueueId(*id), groups)?;
             let count: u64 = self.counts(group)?.values().sum();
-            Some((avoided.contains(&group), count, turn(count, group)))
+            Some((unavailable.contains(&group), avoided.contains(&group), count, turn(count, group)))
         };
         (next_id..next_id + u64::from(groups)).min_by_key(rank).unwrap_or(next_id)
     }

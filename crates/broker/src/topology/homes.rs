@@ -9,11 +9,9 @@ use super::mqtt_sessions::release_sessions_of;
 use super::{ExchangeEntry, Outcome, QueueEntry, Topology};
 
 impl Topology {
-    /// The migration of a queue may begin after it has agreed to its deletion. It then has nothing left to pass on, but
-    /// its successor may have confirmed new messages, and stays.
     pub(super) fn delete_queue_by_id(&mut self, id: QueueId) -> Outcome {
-        if self.successor_of(id).is_some() {
-            return self.migrate(|queues| queues.forget_predecessors(|predecessor| predecessor.id == id));
+        if self.queues.get(id).is_none() {
+            return self.forget_predecessors(|predecessor| predecessor.id == id);
         }
         let outcome = self.remove_queues([id], Outcome::default());
         Outcome { queue: outcome.deleted_queues.first().cloned(), ..outcome }
@@ -26,15 +24,12 @@ impl Topology {
 
     /// Deletes the transient and exclusive queues of a stopped node, and the auto-delete exchanges that only they have
     /// kept. Replicated queues belong to no node, and stay.
-    ///
-    /// A transient predecessor is deleted too. Its successor delivers nothing new until the migration is complete, so it
-    /// would otherwise wait for a node that has lost the remaining messages anyway.
     pub(super) fn delete_transient_queues(&mut self, node: NodeId) -> Outcome {
         let is_lost = |queue: &QueueEntry| {
             let is_exclusive = queue.exclusive.is_some_and(|owner| node_of(owner) == node);
             is_exclusive || (queue.home == Home::Node(node) && !queue.durable)
         };
-        let mut outcome = self.migrate(|queues| queues.forget_predecessors(is_lost));
+        let mut outcome = self.forget_predecessors(is_lost);
         for name in self.vhosts() {
             let unbound = self
                 .vhosts
@@ -54,15 +49,15 @@ impl Topology {
     /// exchanges and vhosts are never among them, because they are always replicated.
     pub(super) fn forget_node(&mut self, node: NodeId) -> Outcome {
         let is_there = |queue: &QueueEntry| queue.home == Home::Node(node);
-        let outcome = self.migrate(|queues| queues.forget_predecessors(is_there));
+        let outcome = self.forget_predecessors(is_there);
         let outcome = self.remove_queues(self.queue_ids_where(is_there), outcome);
         release_sessions_of(self, node, outcome)
     }
 
     /// Removes queues and adds that to `outcome`.
     fn remove_queues(&mut self, ids: impl IntoIterator<Item = QueueId>, mut outcome: Outcome) -> Outcome {
-        // The internal queue of an exchange is deleted only with the exchange, a predecessor only with its successor.
-        let is_own = |queue: &&Arc<QueueEntry>| !queue.role.serves_exchange() && queue.successor.is_none();
+        // The internal queue of an exchange is deleted only with the exchange.
+        let is_own = |queue: &&Arc<QueueEntry>| !queue.role.serves_exchange();
         for id in ids {
             if let Some(queue) = self.queues.get(id).filter(|queue| queue.role.belongs_to_vhost())
                 && let Some(vhost) = self.vhosts.get_mut(&queue.vhost)

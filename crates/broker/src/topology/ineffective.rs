@@ -276,7 +276,12 @@ impl Topology {
     pub fn outranked_policies(&self, vhost: &str, steps: &Steps) -> Vec<(&Policy, IneffectiveSetting)> {
         let Some(vhost) = self.vhosts.get(vhost) else { return Vec::new() };
         let is_lacking = |queue: &QueueEntry, key| match key {
-            HA_MODE => self.queues.is_clustered() && queue.exclusive.is_none() && !queue.is_replicated(),
+            HA_MODE => {
+                self.queues.is_clustered()
+                    && queue.exclusive.is_none()
+                    && !queue.is_replicated()
+                    && !queue.asks_for_replicas()
+            }
             _ => queue.settings.dead_letter_exchange.is_none(),
         };
         let mut found = Vec::new();

@@ -201,9 +201,11 @@ impl Topology {
             kind,
             name: Arc::clone(name),
             policy: effective.and_then(|effective| effective.in_scope(scope)).cloned(),
+            is_unmirrored: false,
         };
-        let queues = vhost.queues.values().map(|queue| {
-            object(
+        let queues = vhost.queues.values().map(|queue| MatchedObject {
+            is_unmirrored: self.queues.is_clustered() && queue.exclusive.is_none() && !queue.is_replicated(),
+            ..object(
                 ObjectKind::Queue(queue.settings.queue_type),
                 &queue.name,
                 queue.effective_policy.as_deref(),

@@ -11,8 +11,7 @@
 //! - `federation`: the links that follow from policies and upstreams
 //! - `permissions`: permissions of users in vhosts
 //! - `policies`: policies for queues and exchanges
-//! - `homes`: queues whose owner or node has stopped, or that move to another; `queue_migration`: replicated
-//!   successors of queues
+//! - `homes`: queues whose owner or node has stopped; `version_1`: the unreplicated durable queues of that version
 //! - `group_load`: the group of a new replicated queue, and the replicas that queues ask for
 //! - `route`: from exchange, routing keys and headers to queues; `explain`: the same way, for operators
 //! - `routing_cost`: refuses bindings that would make routing too expensive for all publishers
@@ -40,13 +39,13 @@ mod mqtt_sessions;
 mod permissions;
 mod policies;
 mod policy_problems;
-mod queue_migration;
 mod queues;
 mod restore;
 mod route;
 mod routing_cost;
 mod row;
 mod users;
+mod version_1;
 mod vhost;
 mod vhost_parameters;
 mod vhost_queues;
@@ -57,7 +56,7 @@ use std::sync::Arc;
 use warren_protocol::error::{AmqpError, not_found, precondition_failed};
 
 use crate::arguments::text;
-use crate::ids::MailboxLayout;
+use crate::ids::{GroupId, MailboxLayout};
 use crate::maps::{PersistentMap, PersistentSortedMap};
 use crate::rights::{Permission, TopicPermission};
 use crate::role::QueueRole;
@@ -77,13 +76,13 @@ pub use mqtt_sessions::{
     Claim, Presence, SessionAction, SessionCommand, SessionState, SessionUser, taken_over,
 };
 pub use policies::MatchedObject;
-pub use queue_migration::MigrationState;
 pub use queues::{QueueDifference, QueueEntry, RequestingNode};
 pub use restore::RestoreError;
 pub use route::{RouteError, RouteInfo, RouteQuery, remove_repeated_keys};
 pub use routing_cost::RoutingGrowth;
 pub use row::{Change, Row, RowKey};
 pub use users::{User, UserLimits};
+pub use version_1::{MigrationState, UnreplicatedQueue};
 pub use vhost::{EVENT_EXCHANGE, EVENT_VHOST, LOG_EXCHANGE, VhostLimits, VhostSettings};
 
 use bindings::BindingRequest;
@@ -298,18 +297,34 @@ impl Topology {
             Command::DeleteQueueById { id } => Ok(self.delete_queue_by_id(id)),
             Command::DeleteTransientQueues { node } => Ok(self.delete_transient_queues(node)),
             Command::ForgetNode { node } => Ok(self.forget_node(node)),
-            Command::StartMigration { id } => Ok(self.migrate(|queues| queues.start_migration(id))),
-            Command::CompleteMigration { id } => Ok(self.migrate(|queues| queues.complete_migration(id))),
+            Command::StartMigration { id } => Ok(self.start_migration(id)),
+            Command::CompleteMigration { id } => Ok(self.complete_migration(id)),
             Command::RaiseClusterVersion { version } => Ok(self.raise_cluster_version(version)),
         }
+    }
+
+    /// Runs `change`, during which new queues go to one of these groups only if there is no other.
+    pub fn avoiding_groups<T>(&mut self, groups: &[GroupId], change: impl FnOnce(&mut Self) -> T) -> T {
+        self.queues.unavailable_groups = groups.to_vec();
+        let result = change(self);
+        self.queues.unavailable_groups = Vec::new();
+        result
     }
 
     fn raise_cluster_version(&mut self, version: ClusterVersion) -> Outcome {
         if version <= self.cluster_version {
             return Outcome::default();
         }
+        let ends_first = self.cluster_version == versions::FIRST;
+        let mut outcome = if ends_first { self.replicate_durable_queues() } else { Outcome::default() };
+        self.set_cluster_version(version);
+        outcome.changes.extend(self.cluster_version_row().map(Change::Put));
+        outcome
+    }
+
+    fn set_cluster_version(&mut self, version: ClusterVersion) {
         self.cluster_version = version;
-        Outcome::of(self.cluster_version_row().map(Change::Put))
+        self.queues.replicates_durable = version > versions::FIRST;
     }
 
     /// Returns `None` before the first upgrade: a topology without this row has the first version.

@@ -117,6 +117,8 @@ pub struct MatchedObject {
     pub kind: ObjectKind,
     pub name: Arc<str>,
     pub policy: Option<Arc<Policy>>,
+    /// The object is a queue that a policy with `ha-mode` would have replicated at its declaration.
+    pub is_unmirrored: bool,
 }
 
 impl Vhost {
@@ -180,8 +182,7 @@ impl Vhost {
             routes_changed |= queue.settings.features().is_traced;
             queues.insert(queue).is_none_or(|before| before.settings != queue.settings)
         });
-        let predecessors: Vec<_> = changed.iter().filter_map(|queue| queues.add_predecessor(queue)).collect();
-        (half_queues.into_iter().chain(changed).chain(predecessors).collect(), routes_changed)
+        (half_queues.into_iter().chain(changed).collect(), routes_changed)
     }
 
     /// Applies the policies to all exchanges of a restored vhost. Its queues already have theirs.

@@ -13,7 +13,6 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use super::QueueEntry;
 use super::ineffective::{IneffectiveSetting, foreign_key, unmet};
 use crate::arguments::{QueueSettings, erlang_term, integer, number, text};
-use crate::ids::Home;
 use crate::policy::{ApplyTo, EffectivePolicy, ObjectKind, Policy, PolicyScope, concerns};
 use crate::readable::count;
 use crate::shovel::federation;
@@ -24,7 +23,7 @@ impl QueueEntry {
     #[must_use]
     pub fn policy_problems(&self, replicas: Option<usize>) -> Vec<String> {
         let Some(policy) = self.effective_policy.as_deref() else { return Vec::new() };
-        let mut problems = Vec::from_iter(replicas.and_then(|_| self.migration_obstacle()));
+        let mut problems = Vec::new();
         for (key, value) in policy.definition.inner() {
             let key = key.as_str();
             problems.extend(overridden_by_operator(policy, key, value));
@@ -64,12 +63,15 @@ impl QueueEntry {
         value: &AMQPValue,
         replicas: Option<usize>,
     ) -> Option<String> {
-        let (settings, is_in_group) = (&self.settings, matches!(self.home, Home::Group(_)));
+        let (settings, is_in_group) = (&self.settings, self.is_replicated());
         let word = text(&policy.definition, key).unwrap_or_default();
         let reason = match key {
             _ if federation::POLICY_KEYS.contains(&key) => self.federation_obstacle()?,
             "ha-mode" if self.exclusive.is_some() => "Exclusive queues are never replicated.",
             "ha-mode" if replicas.is_none() => "The node is not in a cluster.",
+            "ha-mode" if !is_in_group => {
+                "The queue is not durable, and was declared before the policy applied. Delete it, and declare it again."
+            }
             "ha-params" if text(&policy.definition, "ha-mode").as_deref() != Some("exactly") => {
                 "It only sets the number of replicas for ha-mode exactly. The cluster chooses the nodes."
             }

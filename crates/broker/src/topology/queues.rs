@@ -71,10 +71,8 @@ pub struct QueueEntry {
     /// It is part of the declaration, so that it holds from the first moment. A client that published before the restore has
     /// ended, or after it was interrupted, would otherwise get an offset that consumers have seen with another message.
     pub restored_below: u64,
-    /// State of the migration from the predecessor, if this queue is a replicated successor.
+    /// Set only in cluster version 1.
     pub migration: Option<MigrationState>,
-    /// The replicated successor, which has taken over the name of this queue.
-    pub successor: Option<QueueId>,
 }
 
 impl QueueEntry {
@@ -100,21 +98,31 @@ impl QueueEntry {
     /// also for one that clients declare and see as not durable.
     #[must_use]
     pub fn survives_restart(&self) -> bool {
-        self.durable || matches!(self.home, Home::Group(_))
+        self.durable || self.is_replicated()
     }
 
-    /// Whether this is a quorum queue, a stream or a mirrored queue. A queue stays mirrored when its policy is removed. On a
-    /// single node, and before its migration, such a queue has one replica.
+    /// Whether a Raft group has the queue. That is decided at its declaration, and never changes.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
         matches!(self.home, Home::Group(_))
-            || is_replicated(&self.settings, self.exclusive, self.effective_policy.as_deref())
     }
 
-    /// Whether clients can find the queue by its name. Internal queues and the predecessor of a migration have none.
+    /// Whether the queue's type or its policy is one for replicated queues, wherever the queue is.
+    #[must_use]
+    pub fn asks_for_replicas(&self) -> bool {
+        asks_for_replicas(&self.settings, self.exclusive, self.effective_policy.as_deref())
+    }
+
+    /// Whether clients can find the queue by its name. Internal queues have none.
     #[must_use]
     pub fn is_named(&self) -> bool {
-        self.role == QueueRole::Declared && self.successor.is_none()
+        self.role == QueueRole::Declared
+    }
+
+    /// Returns whether the queue has deduplication or producer sequences.
+    #[must_use]
+    pub fn drops_duplicates(&self) -> bool {
+        self.settings.deduplication.is_some() || self.settings.features().producers.is_some()
     }
 
     /// Returns the subscriptions of MQTT for which the queue exists, if any.
@@ -312,7 +320,7 @@ impl QueueDeclaration {
 #[derive(Clone, Copy, Debug)]
 pub struct RequestingNode {
     pub node: NodeId,
-    /// Whether the node is leaving the cluster. It accepts no new durable queues without replicas.
+    /// Whether the node is leaving the cluster. In cluster version 1, it accepted no new queues that only it would have.
     pub is_leaving: bool,
 }
 
@@ -350,7 +358,8 @@ impl Vhost {
         if let Some(policy) = &effective_policy {
             settings = settings.with_policy(&declaration.arguments, &policy.definition);
         }
-        let is_replicated = is_replicated(&settings, declaration.exclusive, effective_policy.as_deref());
+        let is_replicated = queues.replicates_durable && declaration.is_durable()
+            || asks_for_replicas(&settings, declaration.exclusive, effective_policy.as_deref());
         if requesting_node.is_leaving && declaration.is_durable() && !is_replicated {
             return Err(errors::node_is_leaving(name, &self.name));
         }
@@ -426,7 +435,7 @@ impl Vhost {
         Outcome { changed_queues: vec![Arc::clone(&queue)], queue: Some(queue), ..outcome }
     }
 
-    /// Removes a queue, its predecessor and bindings, and the auto-delete exchanges that lose their last binding.
+    /// Removes a queue, its bindings, and the auto-delete exchanges that lose their last binding.
     pub(super) fn remove_queue(
         &mut self,
         queue: &Arc<QueueEntry>,
@@ -437,16 +446,14 @@ impl Vhost {
         outcome.changes.extend(queue.row(queues).map(Change::delete));
         self.queues.remove_mut(&queue.name);
         self.object_bytes -= queue_bytes(queue);
-        for deleted in std::iter::once(Arc::clone(queue)).chain(queues.predecessor(queue).cloned()) {
-            queues.remove(&deleted);
-            outcome.deleted_queues.push(deleted);
-        }
+        queues.remove(queue);
+        outcome.deleted_queues.push(Arc::clone(queue));
         self.remove_exchanges(None, unused, queues, outcome);
     }
 }
 
-/// Returns whether a queue must have replicas on several nodes if there is a cluster.
-pub(super) fn is_replicated(
+/// Returns whether a queue is replicated in a cluster even if it is not durable.
+pub(super) fn asks_for_replicas(
     settings: &QueueSettings,
     exclusive: Option<ConnectionId>,
     policy: Option<&EffectivePolicy>,
@@ -462,6 +469,10 @@ pub(super) struct Queues {
     by_id: PersistentMap<QueueId, Arc<QueueEntry>>,
     by_owner: PersistentSortedSet<(ConnectionId, QueueId)>,
     group_load: GroupLoad,
+    /// False only in cluster version 1.
+    pub(super) replicates_durable: bool,
+    /// See [`Topology::avoiding_groups`].
+    pub(super) unavailable_groups: Vec<GroupId>,
     next_id: u64,
     /// Ids below this number are reserved in the persisted counter.
     reserved_below: u64,
@@ -474,6 +485,8 @@ impl Queues {
             by_id: PersistentMap::default(),
             by_owner: PersistentSortedSet::default(),
             group_load: GroupLoad::new(layout.groups),
+            replicates_durable: false,
+            unavailable_groups: Vec::new(),
             next_id: 1,
             reserved_below: 1,
         }
@@ -493,14 +506,19 @@ impl Queues {
         self.layout.groups > 0
     }
 
+    /// Returns the group that has a queue with this ID if it is replicated; `None` without a cluster.
+    pub(super) fn group_of(&self, id: QueueId) -> Option<GroupId> {
+        group_of(id, self.layout.groups)
+    }
+
     /// Returns the home of a queue with this ID.
     fn assign_home(&self, id: QueueId, is_replicated: bool, requesting_node: NodeId) -> Home {
-        let group = group_of(id, self.layout.groups).filter(|_| is_replicated);
+        let group = self.group_of(id).filter(|_| is_replicated);
         group.map_or(Home::Node(requesting_node), Home::Group)
     }
 
-    /// Returns the home of a restored queue. Rows of a single node do not name it. If that node has joined a
-    /// cluster since, the queue is on the first node, or in a group if it must be replicated.
+    /// Returns the home of a restored queue. Rows of a single node do not name it. If that node has become a
+    /// cluster since, the queue is in its group.
     pub(super) fn restore_home(&self, id: QueueId, persisted: Option<Home>, is_replicated: bool) -> Home {
         match persisted {
             Some(home) if self.is_clustered() => home,
@@ -566,7 +584,6 @@ impl Queues {
             paused: false,
             restored_below: 0,
             migration: None,
-            successor: None,
         }
     }
 
@@ -631,7 +648,8 @@ impl Queues {
         node: NodeId,
         changes: &mut Vec<Change>,
     ) -> (QueueId, Home) {
-        let id = if is_replicated { self.group_load.choose_id(self.next_id, avoided) } else { self.next_id };
+        let choose = || self.group_load.choose_id(self.next_id, &self.unavailable_groups, avoided);
+        let id = if is_replicated { choose() } else { self.next_id };
         self.next_id = id + 1;
         if id >= self.reserved_below {
             // In a cluster IDs are persisted one by one, so that a restarted node continues with the same ID

@@ -14,7 +14,7 @@ use super::bindings::Binding;
 use super::exchanges::ExchangeEntry;
 use super::memory::exchange_bytes;
 use super::mqtt_sessions::{set_session, set_subscription};
-use super::queues::is_replicated;
+use super::queues::asks_for_replicas;
 use super::vhost::Vhost;
 use super::{Command, LARGE_VHOST_BYTES, MigrationState, QueueEntry, Row, RowKey, Topology, errors};
 
@@ -77,7 +77,7 @@ impl Topology {
 
     fn restore_row(&mut self, row: Row) -> Result<(), Reason> {
         match row {
-            Row::ClusterVersion(version) => self.cluster_version = version,
+            Row::ClusterVersion(version) => self.set_cluster_version(version),
             Row::Counter { next_queue } => self.queues.resume_ids_at(next_queue),
             Row::User { name, password_hash, tags } => drop(self.users.put(&name, password_hash, tags)),
             Row::UserLimits { user, limits } => {
@@ -232,9 +232,7 @@ impl Topology {
             restored_below,
             migration,
         } = stored;
-        let predecessor = migration.and_then(|migration| migration.predecessor).map(|(id, _)| id);
-        let is_used = |id: QueueId| self.queues.get(id).is_some();
-        if is_used(id) || predecessor.is_some_and(is_used) || self.queue(vhost, name).is_some() {
+        if self.queues.get(id).is_some() || self.queue(vhost, name).is_some() {
             return Err("its ID or name is in use".into());
         }
         let mut settings = QueueSettings::parse(&arguments, name, vhost)?;
@@ -243,7 +241,8 @@ impl Topology {
         if let Some(policy) = &effective_policy {
             settings = settings.with_policy(&arguments, &policy.definition);
         }
-        let is_replicated = is_replicated(&settings, exclusive, effective_policy.as_deref());
+        let is_replicated = self.queues.replicates_durable && durable
+            || asks_for_replicas(&settings, exclusive, effective_policy.as_deref());
         let home = self.queues.restore_home(id, home, is_replicated);
         let queue = Arc::new(QueueEntry {
             durable,
@@ -259,7 +258,6 @@ impl Topology {
             ..self.queues.plain_entry(id, home, &vhost.name, name)
         });
         vhost.add_queue(&queue, &mut self.queues);
-        self.queues.add_predecessor(&queue);
         // In case the counter row is missing. Otherwise this has no effect.
         self.queues.resume_ids_at(id.0 + 1);
         Ok(())

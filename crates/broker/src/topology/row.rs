@@ -90,7 +90,7 @@ pub enum Row {
         home: Option<Home>,
         paused: bool,
         restored_below: u64,
-        /// State of the migration if this is a replicated successor, which exists only in a cluster.
+        /// Set only in cluster version 1.
         migration: Option<MigrationState>,
     },
     /// A binding.

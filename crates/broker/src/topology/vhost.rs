@@ -194,7 +194,6 @@ impl Vhost {
         let mut deleted_queues: Vec<_> = self.queues.values().cloned().collect();
         deleted_queues.sort_unstable_by_key(|queue| queue.id);
         changes.extend(deleted_queues.iter().filter_map(|queue| queue.row(queues)).map(Change::delete));
-        deleted_queues.extend(self.queues.values().filter_map(|queue| queues.predecessor(queue).cloned()));
         deleted_queues.extend(self.exchanges.iter().flat_map(ExchangeEntry::own_queues).cloned());
         deleted_queues.extend(self.own_queues.iter().cloned());
         changes

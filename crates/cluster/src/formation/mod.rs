@@ -230,8 +230,8 @@ fn check_not_copied(known: &Membership, data_dir: &Path, salvage: bool) -> Resul
     }
     Err(format!(
         "{problem}. Start the node with an empty data directory while a majority of the other nodes is up: \
-         it then receives its replicas again. If this copy is the node's newest data and you need its \
-         unreplicated queues, start it once with --salvage while all other nodes are up"
+         it then receives its replicas again. If this copy is the node's newest data, you can \
+         instead start it once with --salvage while all other nodes are up"
     ))
 }
 

@@ -51,10 +51,15 @@ impl GroupTask {
             GroupInput::BodyWritten => self.raft.body_written(),
             GroupInput::Snapshot(from, piece) => self.handle_snapshot_piece(from, piece),
             GroupInput::Link(node, state) => self.link_changed(node, state),
-            GroupInput::Topology { changed, deleted, index } => {
+            GroupInput::Topology { changed, deleted, index, is_converted } => {
+                let converted: Vec<_> =
+                    changed.iter().filter(|_| is_converted).map(|entry| entry.id).collect();
                 changed.into_iter().for_each(|entry| self.change_queue(entry));
                 deleted.into_iter().for_each(|id| self.delete_queue(id));
                 self.metadata_index = index;
+                if !converted.is_empty() {
+                    self.load_converted(&converted);
+                }
             }
             GroupInput::Checkpoint(reply) => self.checkpoints.request(reply),
             GroupInput::Flushed(reply) => {

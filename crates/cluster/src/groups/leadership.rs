@@ -110,6 +110,19 @@ impl GroupTask {
         }
     }
 
+    /// Loads the replica again, because a conversion has written these queues to the cold store.
+    pub(super) fn load_converted(&mut self, queues: &[QueueId]) {
+        match &mut self.stage {
+            // The record of the clean stop has left the log with the conversion's checkpoint.
+            Stage::Replica(replica) => self.kept_clean_stop = std::mem::take(&mut replica.clean_stop),
+            Stage::Loading => {}
+            Stage::AwaitsMetadata(_) | Stage::Leader(_) => return,
+        }
+        queues.iter().for_each(|id| self.kept_clean_stop.forget(*id));
+        self.checkpoints.restart();
+        self.load_replica();
+    }
+
     /// Loads the replica from the cold store, after all pending writes.
     pub(super) fn load_replica(&mut self) {
         self.stage = Stage::Loading;
@@ -145,14 +158,20 @@ impl GroupTask {
             let entry = self.queues.get(id);
             entry.map(|entry| queue.set_options(warren_node::queues::shard::queue_options(entry))).is_some()
         });
+        // After a conversion, the former node of a queue may be no member of its group.
+        if row.applied == 0 && self.raft.group.last_index() == 0 && self.raft.group.damage() == Damage::None {
+            queues.drain(..).for_each(|(id, _)| self.cold.delete_queue(id));
+            self.cold.send();
+        }
         let group = &self.raft.group;
         let is_loss_known = group.is_restoring() || group.has_accepted_loss();
         if row.applied + 1 < group.first_index() && group.first_index() > FIRST_INDEX && !is_loss_known {
             return self.raft.fail(&missing_entries(self.raft.number(), row.applied));
         }
         self.raft.group.rewind(row.applied);
-        let replica =
+        let mut replica =
             Replica::new(self.raft.number(), row, queues, &self.cold, &self.shared.resources.message_budget);
+        replica.clean_stop = std::mem::take(&mut self.kept_clean_stop);
         self.stage = Stage::Replica(Box::new(replica));
     }
 }

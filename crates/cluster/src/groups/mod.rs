@@ -57,6 +57,7 @@ use warren_node::base::requests::Leadership;
 use warren_node::base::shared::Shared;
 use warren_node::base::timer::Timer;
 use warren_node::queues::cold::ColdLink;
+use warren_node::queues::replay::CleanStop;
 use warren_replication::{Damage, GroupOptions, PersistentState, Work};
 use warren_storage::StorageError;
 use warren_storage::log::ReadableLog;
@@ -86,6 +87,8 @@ pub struct GroupTask {
     stage: Stage,
     /// Incremented with each load, so that results of earlier attempts are ignored.
     load_attempt: u64,
+    /// For the replica that is being loaded; see [`Self::load_converted`].
+    kept_clean_stop: CleanStop,
     /// Metadata index up to which `queues` is complete.
     metadata_index: u64,
     checkpoints: Checkpoints,
@@ -167,6 +170,7 @@ impl GroupTask {
             queues: params.queues.into_iter().map(|entry| (entry.id, entry)).collect(),
             stage: Stage::AwaitsMetadata(params.metadata_index),
             load_attempt: 0,
+            kept_clean_stop: CleanStop::default(),
             metadata_index,
             checkpoints: Checkpoints::default(),
             snapshots: Snapshots::default(),

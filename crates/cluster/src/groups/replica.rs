@@ -41,7 +41,7 @@ pub(super) struct Replica {
     /// Committed entries that have not been replayed.
     pending_entries: VecDeque<CommittedEntry>,
     checkpoint: Option<CheckpointWriter>,
-    clean_stop: CleanStop,
+    pub(super) clean_stop: CleanStop,
 }
 
 impl Replica {

@@ -285,7 +285,14 @@ impl GroupTask {
                 if may_have_diverged || self.is_node_rescued() {
                     return new.refuse(&self.raft);
                 }
-                if self.removal.is_some() || self.awaits_rescue() || self.raft.group.begin_restore().is_err()
+                // The others may have finished the conversion. This node must know that first, or it would mix the snapshot
+                // with its own copies of the converted queues.
+                let may_be_converted =
+                    self.shared.conversion.is_pending() && !self.cluster.state.is_up_to_date(self.now_ms);
+                if may_be_converted
+                    || self.removal.is_some()
+                    || self.awaits_rescue()
+                    || self.raft.group.begin_restore().is_err()
                 {
                     return new.finish(&self.raft, false);
                 }

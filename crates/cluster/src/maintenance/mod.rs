@@ -7,6 +7,7 @@
 //! - `disk_reserve`: disk space for a start on a full disk
 //! - `clock_monitor`: notices changes of the system clock
 //! - `certificates`: reloads changed certificates
+//! - `majorities`: finds the groups that new queues must avoid
 //! - `mqtt_sessions`: ends expired sessions
 
 mod broken_queues;
@@ -15,6 +16,7 @@ pub mod checkpoint;
 pub mod clock_monitor;
 pub mod compaction;
 pub mod disk_reserve;
+pub mod majorities;
 pub mod mqtt_sessions;
 pub mod resource_monitor;
 pub mod scrub;

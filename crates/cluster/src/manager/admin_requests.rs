@@ -25,7 +25,7 @@ pub enum AdminRequest {
     /// Asks for the status of the cluster.
     Status { queues: bool },
     /// Moves all replicas away from a node, then removes it.
-    Leave { node: String, force: bool },
+    Leave { node: String },
     /// Removes a node that is permanently lost.
     Forget { node: String },
     /// Lets the receiving node continue alone after the others were lost for good.

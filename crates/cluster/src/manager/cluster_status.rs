@@ -120,9 +120,9 @@ pub struct NodeReport {
     pub cluster_versions: NodeVersions,
     pub is_draining: bool,
     pub groups: Vec<GroupOverview>,
-    /// Number of queues whose messages are still being migrated. Only set by a node that knows it is leaving.
+    /// Whether the node knows that it is leaving.
     #[serde(default)]
-    pub(crate) unmigrated_queues: Option<u64>,
+    pub(crate) is_leaving: bool,
     /// Members that the node has a link to, including itself.
     #[serde(default)]
     pub(crate) reachable_nodes: BTreeSet<NodeId>,

@@ -53,11 +53,9 @@ pub(crate) trait Environment: Send + Sync + 'static {
     fn set_linked_nodes(&self, nodes: &KnownNodes);
     /// Stores the members for the next start.
     fn save_members(&self, members: Vec<KnownMember>);
-    /// Returns the durable queues that exist only on that node, each as in `queue 'orders' in vhost '/'`.
+    /// Returns the durable queues that exist only on that node until a conversion ends, each as in
+    /// `queue 'orders' in vhost '/'`.
     fn unreplicated_queues(&self, node: NodeId) -> Vec<String>;
-    /// Returns the number of queues on this node whose messages have not all been transferred to their
-    /// successors.
-    fn unmigrated_queues(&self) -> impl Future<Output = u64> + Send;
     /// Saves all messages of this node in backup files.
     fn rescue_node(&self);
     /// Returns the most replicas that a queue of the group asks for; 0 if none does.

@@ -1,7 +1,6 @@
 //! Changes of the cluster's members: join, leave and forget. Runs on the leader of the metadata group.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use warren_broker::advised_command::AdvisedCommand;
@@ -26,13 +25,11 @@ pub(super) struct MemberChanges<E> {
     local: Arc<LocalNode<E>>,
     /// Recently joined nodes by join token, so that a repeated request does not add a second node.
     joined_tokens: Mutex<BTreeMap<u64, NodeId>>,
-    /// Number of unmigrated queues of a leaving node in the last log message.
-    logged_unmigrated: AtomicU64,
 }
 
 impl<E: Environment> MemberChanges<E> {
     pub(super) fn new(local: Arc<LocalNode<E>>) -> Self {
-        Self { local, joined_tokens: Mutex::default(), logged_unmigrated: AtomicU64::new(0) }
+        Self { local, joined_tokens: Mutex::default() }
     }
 
     /// Adds a node. It replaces a member with the same name if that member is down and no data is lost.
@@ -76,7 +73,7 @@ impl<E: Environment> MemberChanges<E> {
             let queues = self.local.environment.unreplicated_queues(*node).len();
             if queues > 0 {
                 return Err(Rejection::permanent(format!(
-                    "{} is down and has {queues} durable queues without replicas on other nodes. If its data \
+                    "{} is down and has {queues} durable queues that the conversion has not replicated yet. If its data \
                      directory is not mounted, mount it and start the node again. If its data is lost for \
                      good, delete these queues with: {}",
                     describe_node(known),
@@ -153,11 +150,7 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     /// Starts to remove a node. The planner first moves its replicas to other nodes.
-    pub(super) async fn start_leave(
-        &self,
-        name_or_id: &str,
-        force: bool,
-    ) -> Result<AdminResponse, Rejection> {
+    pub(super) async fn start_leave(&self, name_or_id: &str) -> Result<AdminResponse, Rejection> {
         let (node, known) = self.local.find_node(name_or_id)?;
         let name = describe_node(&known);
         let members = self.local.environment.members();
@@ -173,20 +166,7 @@ impl<E: Environment> MemberChanges<E> {
                 known.name
             )));
         }
-        let check_queues = || match self.local.environment.unreplicated_queues(node).len() {
-            queues if queues > 0 && !force => Err(Rejection::permanent(format!(
-                "{name} has {queues} queues without replicas on other nodes; they would be lost. Delete \
-                 them, replicate them with a policy with ha-mode, or use --force"
-            ))),
-            _ => Ok(()),
-        };
-        check_queues()?;
         self.propose(MetadataCommand::SetLeaving { node, is_leaving: true }).await?;
-        // From now on, the node receives no new queues. Check again for queues declared in the meantime.
-        if let Err(rejection) = check_queues() {
-            self.propose(MetadataCommand::SetLeaving { node, is_leaving: known.is_leaving }).await?;
-            return Err(rejection);
-        }
         tracing::info!(node = known.name, "node is leaving the cluster: moving its replicas to other nodes");
         Ok(AdminResponse::Done(format!(
             "{name} will leave the cluster when its data has been moved to other nodes"
@@ -240,20 +220,9 @@ impl<E: Environment> MemberChanges<E> {
     }
 
     /// Removes a leaving node that has no data left, and notifies it. The planner calls this repeatedly until
-    /// it succeeds. `queues` is the number of its queues that are not migrated yet.
-    pub(super) async fn finish_leave(&self, node: NodeId, queues: u64) {
+    /// it succeeds.
+    pub(super) async fn finish_leave(&self, node: NodeId) {
         let name = self.local.environment.members().get(&node).map(|known| known.name.clone());
-        let was_logged = self.logged_unmigrated.swap(queues, Ordering::Relaxed) == queues;
-        if queues > 0 {
-            if !was_logged {
-                tracing::info!(
-                    node = name,
-                    queues,
-                    "leaving node still has messages that are being moved to replicated queues"
-                );
-            }
-            return;
-        }
         match self.local.environment.propose(MetadataCommand::RemoveMember { node }).await {
             Ok(_) => {
                 tracing::info!(node = name, "node left the cluster");
@@ -294,7 +263,7 @@ fn check_majorities_without(
     Ok(())
 }
 
-/// Logs the unreplicated queues that were deleted with their node, and returns a sentence for the operator, who must declare
+/// Logs the queues that were deleted with their node during a conversion, and returns a sentence for the operator, who must declare
 /// or restore them.
 pub(super) fn report_deleted(queues: &[String]) -> String {
     for queue in queues {

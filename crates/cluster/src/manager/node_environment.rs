@@ -10,7 +10,6 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use warren_broker::arguments::describe_object;
 use warren_broker::ids::{GroupId, Home, NodeId};
-use warren_broker::queue::QueueCounts;
 use warren_broker::topology::QueueEntry;
 use warren_broker::versions::ClusterVersion;
 use warren_node::base::cluster::members::MemberNode;
@@ -212,30 +211,8 @@ impl Environment for NodeEnvironment {
     }
 
     fn unreplicated_queues(&self, node: NodeId) -> Vec<String> {
-        let home = Home::Node(node);
-        let topology = self.shared.topology();
-        // Remaining messages of migrated queues are counted by `unmigrated_queues`.
-        let is_migrated = |queue: &QueueEntry| {
-            topology.successor_of(queue.id).is_some_and(|it| !it.awaits_older_messages())
-        };
-        let is_needed = |queue: &&Arc<QueueEntry>| queue.durable && queue.home == home && !is_migrated(queue);
-        let describe = |queue: &Arc<QueueEntry>| describe_object("queue", &queue.name, &queue.vhost);
-        topology.all_queues().iter().filter(is_needed).map(describe).collect()
-    }
-
-    async fn unmigrated_queues(&self) -> u64 {
-        let home = Home::Node(self.cluster.own_node());
-        let queues = self.shared.topology().all_queues();
-        let mut remaining = 0;
-        for queue in queues.iter().filter(|queue| queue.home == home && queue.successor.is_some()) {
-            let counts = self.shared.queues.counts(queue).await.ok();
-            let is_empty = |counts: QueueCounts| {
-                counts.ready + counts.delayed + counts.unacked + counts.dead_lettering == 0
-                    && counts.pending_commits.is_none()
-            };
-            remaining += u64::from(!counts.flatten().is_some_and(is_empty));
-        }
-        remaining
+        let queues = self.shared.topology().unreplicated_queues().into_iter().filter(|it| it.node == node);
+        queues.map(|it| describe_object("queue", &it.entry.name, &it.entry.vhost)).collect()
     }
 
     fn rescue_node(&self) {

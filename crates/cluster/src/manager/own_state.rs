@@ -28,7 +28,8 @@ impl<E: Environment> Manager<E> {
             let has_metadata = environment.next_node() != 0;
             let members = environment.members();
             if let Some(own) = members.get(&node).filter(|_| has_metadata) {
-                if own.placement != self.options.placement {
+                // The earlier release, to which the operator can still return, would take 0 replicas literally.
+                if own.placement != self.options.placement && environment.versions().conversion.is_none() {
                     let placement = self.options.placement.clone();
                     let _ = environment.propose(MetadataCommand::SetPlacement { node, placement }).await;
                 }

@@ -158,7 +158,6 @@ impl<E: Environment> Manager<E> {
                     syncs_in_time,
                     is_behind,
                     is_less_connected,
-                    unmigrated_queues: report.and_then(|report| report.unmigrated_queues).unwrap_or(0),
                 },
             )
         });
@@ -185,8 +184,8 @@ impl<E: Environment> Manager<E> {
                 self.execute_planned(from, AdminRequest::HandOverLeadership { group, to }).await;
             }
             PlanStep::RemoveNode(node) => {
-                if let Some(queues) = self.report_of(node).await.and_then(|report| report.unmigrated_queues) {
-                    self.members.finish_leave(node, queues).await;
+                if self.report_of(node).await.is_some_and(|report| report.is_leaving) {
+                    self.members.finish_leave(node).await;
                 }
             }
         }

@@ -24,18 +24,13 @@ impl<E: Environment> Manager<E> {
     /// Returns the status report of this node.
     pub(super) async fn report(&self) -> NodeReport {
         let groups = self.local.environment.groups().await;
-        let unmigrated_queues = if self.local.is_leaving() {
-            Some(self.local.environment.unmigrated_queues().await)
-        } else {
-            None
-        };
         NodeReport {
             node: self.local.own.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_versions: self.local.environment.versions(),
             is_draining: self.handover.is_draining(),
             groups: groups.iter().map(GroupOverview::from).collect(),
-            unmigrated_queues,
+            is_leaving: self.local.is_leaving(),
             reachable_nodes: self.local.reachable_nodes(),
             yields_leadership: self.handover.yields(),
             disk_delay_ms: self.local.environment.disk_delay_ms(),

@@ -98,7 +98,7 @@ impl<E: Environment> Manager<E> {
     async fn answer_as_leader(self: &Arc<Self>, request: AdminRequest) -> AdminResponse {
         let answer = match request {
             AdminRequest::Join(joining_node) => self.members.join(joining_node, self.status(false)).await,
-            AdminRequest::Leave { node, force } => self.members.start_leave(&node, force).await,
+            AdminRequest::Leave { node } => self.members.start_leave(&node).await,
             AdminRequest::Forget { node } => self.members.forget(&node, self.status(false)).await,
             AdminRequest::AddressesChanged { node, name, peer_address, client_address } => {
                 self.members.update_address(node, &name, peer_address, client_address).await

@@ -172,23 +172,13 @@ impl MetadataGroup {
     }
 
     /// Logs a transient queue that was deleted with its node. The number of its messages is unknown.
-    fn log_lost(&self, queue: &QueueEntry) {
-        let (vhost, name) = (&*queue.vhost, &*queue.name);
-        if self.shared.topology().queue(vhost, name).is_some() {
-            tracing::info!(
-                vhost,
-                queue = name,
-                "the original node of a transient queue was lost during the queue's migration; the queue \
-                 keeps the messages that were already migrated"
-            );
-        } else {
-            tracing::info!(
-                vhost,
-                queue = name,
-                "an exclusive or transient queue and its messages were deleted, because its node went down \
-                 or restarted: to keep such messages, declare a durable queue or replicate it"
-            );
-        }
+    fn log_lost(queue: &QueueEntry) {
+        tracing::info!(
+            vhost = &*queue.vhost,
+            queue = &*queue.name,
+            "an exclusive or transient queue and its messages were deleted, because its node went down or restarted: \
+             to keep such messages, declare a durable queue"
+        );
     }
 
     /// Takes over the copies after an entry, logs its rows and runs its effects.
@@ -238,12 +228,12 @@ impl MetadataGroup {
         }
         let has_own_outcome = !step.outcomes.is_empty()
             && step.result.as_ref().is_some_and(Result::is_ok)
-            && matches!(entry.command, MetadataCommand::Topology(_));
+            && entry.command.topology().is_some();
         if self.raft.group.is_leader() {
             // These deletions are consequences of a node's removal.
             for outcome in step.outcomes.drain(..step.outcomes.len() - usize::from(has_own_outcome)) {
                 let lost = outcome.deleted_queues.iter().filter(|it| !it.durable);
-                lost.for_each(|queue| self.log_lost(queue));
+                lost.for_each(|queue| Self::log_lost(queue));
                 self.publish_unrequested(outcome);
             }
         }
@@ -268,13 +258,11 @@ impl MetadataGroup {
 
     /// Frees an exclusive queue or an MQTT client ID whose connection ended before its command was applied.
     fn release_for_ended_connection(&mut self, command: &MetadataCommand, is_new: bool) {
-        let (connection, release) = match command {
-            MetadataCommand::Topology(Command::DeclareQueue { exclusive: true, owner, .. }) if is_new => {
+        let (connection, release) = match command.topology() {
+            Some(Command::DeclareQueue { exclusive: true, owner, .. }) if is_new => {
                 (*owner, Command::DeleteExclusiveQueues { owner: *owner })
             }
-            MetadataCommand::Topology(Command::MqttSession(claim))
-                if matches!(claim.action, SessionAction::Claim(_)) =>
-            {
+            Some(Command::MqttSession(claim)) if matches!(claim.action, SessionAction::Claim(_)) => {
                 let release = SessionCommand {
                     action: SessionAction::Release { ended_ms: self.now_ms, lacks_retained: None },
                     ..(**claim).clone()

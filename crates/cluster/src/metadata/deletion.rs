@@ -124,9 +124,6 @@ fn delete_error(reason: DeleteError, entry: &QueueEntry) -> AmqpError {
     let error = match reason {
         DeleteError::InUse => precondition_failed(format!("{queue} in use")),
         DeleteError::NotEmpty => precondition_failed(format!("{queue} not empty")),
-        DeleteError::Migrating => {
-            AmqpError::temporary(format!("{queue} is being migrated to a replicated type; try again later"))
-        }
     };
     error.about_queue(&entry.name)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use warren_broker::ids::{GroupId, Home, QueueId};
 use warren_broker::role::QueueRole;
 use warren_broker::topology::{Outcome, QueueEntry, Topology};
+use warren_broker::versions::FIRST;
 use warren_node::base::inputs::{ClientInput, ShardInput};
 use warren_node::base::queue_mailboxes::QueueMailboxes;
 use warren_node::base::requests::{DeleteCondition, QueueRequest, ReplyTo};
@@ -26,6 +27,8 @@ pub(super) struct Effects {
     /// with the next topology. Deletions may follow, so clients do not wait for the thousands of a deleted vhost.
     announcements: Vec<(u16, ShardInput)>,
     deletions: Vec<(u16, ShardInput)>,
+    /// The unsent changes end cluster version 1.
+    is_converted: bool,
 }
 
 impl Effects {
@@ -36,6 +39,7 @@ impl Effects {
             group_updates: BTreeMap::new(),
             announcements: Vec::new(),
             deletions: Vec::new(),
+            is_converted: false,
         }
     }
 
@@ -53,8 +57,6 @@ impl Effects {
         self.publish(topology, metadata_index);
 
         for outcome in outcomes.iter() {
-            let migrated = outcome.new_queues.iter().filter_map(|queue| queue.migration?.predecessor);
-            migrated.for_each(|(predecessor, _)| self.notify_consumers(predecessor));
             self.close_connections(outcome);
             self.update_quotas(outcome);
         }
@@ -67,7 +69,6 @@ impl Effects {
             if let Some(index) = metadata_index {
                 self.notify_groups(index);
             }
-            self.check_migrations();
         }
     }
 
@@ -76,6 +77,7 @@ impl Effects {
         let shared = Arc::clone(&self.shared);
         // The last reference frees the deleted objects, and it should not be one in the task of a client.
         let previous = shared.topology();
+        self.is_converted = previous.cluster_version() == FIRST && topology.cluster_version() > FIRST;
         shared.current_topology.publish(Arc::new(topology), || {
             send(&shared.queues, &mut self.announcements);
             // Publishes contain the metadata index that the group's leader must have applied.
@@ -94,11 +96,12 @@ impl Effects {
         if index == cluster.metadata_index() && self.group_updates.is_empty() {
             return;
         }
+        let is_converted = std::mem::take(&mut self.is_converted);
         let mut by_group = std::mem::take(&mut self.group_updates);
         for (number, group) in (1..).zip(&cluster.groups) {
             // Groups without changes may still wait for the index.
             let (changed, deleted) = by_group.remove(&number).unwrap_or_default();
-            group.push(GroupInput::Topology { changed, deleted, index });
+            group.push(GroupInput::Topology { changed, deleted, index, is_converted });
         }
         cluster.set_metadata_index(index);
         cluster.queue_server.push(QueueServerInput::MetadataApplied);
@@ -126,11 +129,6 @@ impl Effects {
         }
     }
 
-    /// Starts a search for queues of this node that a policy wants to be replicated.
-    fn check_migrations(&self) {
-        self.cluster.iter().for_each(|cluster| cluster.policies_changed.notify_one());
-    }
-
     fn create_queue(&mut self, queue: &Arc<QueueEntry>) {
         if self.is_local(queue.home) {
             self.announcements.push((queue.shard, ShardInput::Create(Arc::clone(queue))));
@@ -143,13 +141,6 @@ impl Effects {
         outcome.new_queues.iter().for_each(|queue| self.create_queue(queue));
         outcome.changed_queues.iter().for_each(|queue| self.reconfigure(queue));
         outcome.deleted_queues.iter().for_each(|queue| self.delete_queue(queue));
-    }
-
-    /// Moves this node's consumers to the successor of a migrated queue.
-    fn notify_consumers(&self, queue: QueueId) {
-        for client in &self.shared.connections.links {
-            client.mailbox.push(ClientInput::QueueMigrated(queue));
-        }
     }
 
     fn reconfigure(&mut self, queue: &Arc<QueueEntry>) {
@@ -182,21 +173,19 @@ impl Effects {
 
     /// Publishes the topology of a snapshot with this Raft index, and applies its differences to the current one.
     pub(super) fn replace_topology(&mut self, mut after: Topology, metadata_index: u64) {
-        let (before, mut migrated) = (self.shared.topology(), Vec::new());
+        let before = self.shared.topology();
         after.supersede(&before);
         for queue in before.all_queues() {
             match after.queue_by_id(queue.id) {
                 None => self.delete_queue(&queue),
-                // Queues never change their home, but a diverged node may have given the same ID to another one.
+                // Only a conversion changes the home of a queue, which has left its shard by then. Otherwise this node
+                // has diverged, and given the same ID to another queue.
                 Some(now) if now.home != queue.home => {
                     self.delete_queue(&queue);
                     self.create_queue(now);
                 }
                 Some(now) if now != &queue => self.reconfigure(now),
                 Some(_) => {}
-            }
-            if queue.successor.is_none() && after.successor_of(queue.id).is_some() {
-                migrated.push(queue.id);
             }
         }
         for queue in after.all_queues() {
@@ -205,7 +194,6 @@ impl Effects {
             }
         }
         self.publish(after.clone(), Some(metadata_index));
-        migrated.into_iter().for_each(|queue| self.notify_consumers(queue));
         let vhosts: BTreeSet<_> = after.vhosts().into_iter().collect();
         for vhost in before.vhosts().iter().filter(|vhost| !vhosts.contains(*vhost)) {
             self.shared.connections.registry.close_vhost_connections(vhost);
@@ -214,8 +202,6 @@ impl Effects {
             self.shared.connections.registry.close_user_connections(&user.name);
         }
         self.shared.connections.notify_all(|| ClientInput::ClaimChanged);
-        // Policies may have changed.
-        self.check_migrations();
     }
 }
 

@@ -157,7 +157,7 @@ pub(super) const NO_MAJORITY: &str =
 /// Closes the connection, as RabbitMQ does when its metadata store times out. Clients then try another node.
 fn no_majority_error(command: &MetadataCommand, node_name: &str) -> AmqpError {
     let plain = AmqpError::connection(ReplyCode::InternalError, NO_MAJORITY);
-    let MetadataCommand::Topology(command) = command else { return plain };
+    let Some(command) = command.topology() else { return plain };
     let Some(text) = rabbitmq_timeout_text(command, node_name) else { return plain };
     let error = AmqpError::connection(ReplyCode::InternalError, text).with_hint(NO_MAJORITY);
     match command {

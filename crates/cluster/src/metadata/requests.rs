@@ -6,6 +6,7 @@ use warren_broker::topology::{Command, SessionAction};
 use warren_node::base::cluster::placement::check_requested_replicas;
 use warren_node::base::containment::contain;
 use warren_node::base::inputs::AppliedCommand;
+use warren_platform::sync::lock;
 use warren_protocol::error::AmqpError;
 
 use super::deletion::{DeleteCheck, DeleteRequester};
@@ -48,7 +49,12 @@ impl MetadataGroup {
                 Command::MqttSession(command) => matches!(command.action, SessionAction::Release { .. }),
                 command => matches!(command, Command::DeleteExclusiveQueues { .. }),
             };
-            let command = MetadataCommand::Topology(command);
+            let unavailable_groups = lock(&self.cluster.groups_without_majority).clone();
+            let command = if unavailable_groups.is_empty() || !command.may_create_queue() {
+                MetadataCommand::Topology(command)
+            } else {
+                MetadataCommand::TopologyInOutage { command, unavailable_groups }
+            };
             self.proposals.add(command, CommandReplyTo::Applied(reply), retries_until_applied, self.now_ms);
         }
     }
@@ -65,7 +71,7 @@ impl MetadataGroup {
         let is_reachable = node == self.own_run.node || self.cluster.peers.is_up(node);
         // The node has restarted, and its first entry in the log will delete the queue.
         let run = self.state.members.nodes.get(&node).map_or(0, |member| member.run);
-        let is_of_earlier_run = !queue.durable && self.cluster.peers.known_run(node) > run;
+        let is_of_earlier_run = self.cluster.peers.known_run(node) > run;
         (!is_reachable || is_of_earlier_run).then(|| self.shared.queues.unavailable_error(&queue))
     }
 

@@ -8,10 +8,10 @@
 //! clean session of an MQTT client wait until the node is back or is declared down, which ends that session. A nack would make the
 //! publisher repeat its message to all other subscribers, again and again, and an ack would lose it if the node returns.
 //!
-//! Dead letters never fail. During an *outage* those for durable queues return to their shard, which stores them in the
+//! Dead letters never fail. During the *outage* of a group they return to their shard, which stores them in the
 //! vhost's at-least-once queue until the target is back. If they waited here, their source would soon reach its limit of
-//! dead letters in flight, and send none to its other targets either. Those for transient queues do wait here, because
-//! their queue is deleted when its node is declared down.
+//! dead letters in flight, and send none to its other targets either. Those for a home node do wait here, because
+//! their queue is deleted when that node is declared down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -44,7 +44,7 @@ async fn drain(caller: Administrator, body: Body) -> ApiResult {
 
 async fn leave(State(api): State<Api>, caller: Administrator, body: Body) -> ApiResult {
     let node = body.text("node")?.unwrap_or(&api.config.node.name).to_owned();
-    execute(caller, ClusterCommand::Leave { node, force: body.boolean("force")? }).await
+    execute(caller, ClusterCommand::Leave { node }).await
 }
 
 async fn forget(caller: Administrator, body: Body) -> ApiResult {

@@ -79,7 +79,9 @@ fn notes(spec: &PolicySpec) -> Vec<String> {
             [] => String::new(),
             settings => format!("; {} have no effect", settings.join(", ")),
         };
-        notes.push(format!("{MIRRORING}: in a cluster, queues are replicated like quorum queues{details}"));
+        notes.push(format!(
+            "{MIRRORING}: in a cluster, durable queues are replicated even without it{details}"
+        ));
     }
     notes
 }

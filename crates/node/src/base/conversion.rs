@@ -20,6 +20,8 @@ pub enum ConversionStage {
     Ready,
     /// The earlier release refuses the node's data directory.
     Converting,
+    /// The node's log is empty, and its queues no longer change, so that other nodes can copy them.
+    Copying,
     /// The node's data is converted and durable.
     Converted,
 }

@@ -54,8 +54,6 @@ pub enum ClientInput {
     ConsumerCancelled(ConsumerId),
     /// The queue has taken back all earlier deliveries of the consumer, which stays subscribed.
     DeliveriesReturned(QueueId, ConsumerId),
-    /// The consumer's queue was migrated to this one; the consumer must follow.
-    QueueMigrated(QueueId),
     /// An encoded message for the direct reply-to consumer of a channel.
     Reply {
         channel: u16,
@@ -74,7 +72,7 @@ pub enum ClientInput {
     AlarmsChanged,
     /// Published messages cannot be confirmed because the group behind this mailbox has no majority.
     MajorityMissing(u16),
-    /// The connection must close, unless this reason does not concern it.
+    /// The connection must close, unless it is that of a shovel.
     Dismiss(OutOfService),
     /// The connection must be closed with this error.
     Close(Box<AmqpError>),
@@ -135,6 +133,8 @@ pub enum ShardInput {
     /// Commits or aborts the reserved parts.
     FinishCommit(Vec<(QueueId, queue::QueueCommand)>),
     Create(Arc<QueueEntry>),
+    /// In a conversion, after a checkpoint: leaves all durable queues to the cold store, from which their groups get them.
+    ReleaseDurable(oneshot::Sender<()>),
     /// Applies new settings to queues.
     Reconfigure(Vec<Arc<QueueEntry>>),
     /// Replies when all earlier [`Self::Reconfigure`] inputs were applied.

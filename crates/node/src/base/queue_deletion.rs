@@ -36,32 +36,12 @@ impl Shared {
             return Err(AmqpError::temporary(OUTDATED));
         }
         self.wait_for_dead_letters(queue.as_slice()).await;
-        let predecessor = queue.as_ref().and_then(|queue| self.topology().predecessor_of(queue).cloned());
-        for queue in queue.iter().chain(&predecessor) {
+        if let Some(queue) = &queue {
             self.wait_for_commits(queue).await?;
-        }
-        // `if-empty` fails until a migration is complete, because messages may be between the two queues.
-        if let Some((queue, predecessor)) = queue.as_deref().zip(predecessor.as_deref())
-            && request.condition.if_empty
-            && queue.awaits_older_messages()
-            && self.has_none_ready(predecessor).await
-            && self.has_none_ready(queue).await
-        {
-            return Err(migration_error(queue));
         }
         let (reply, answer) = oneshot::channel();
         self.metadata.push(MetadataInput::DeleteQueue(request, reply));
-        let result = answer.await.unwrap_or_else(|_| Err(shutdown_error()));
-        // If a migration has begun in the meantime, the request has met only the predecessor, and the name still exists.
-        let successor = queue
-            .filter(|queue| queue.migration.is_none())
-            .and_then(|queue| self.topology().queue(&queue.vhost, &queue.name).cloned())
-            .filter(|queue| queue.migration.is_some());
-        successor.map_or(result, |successor| Err(migration_error(&successor)))
-    }
-
-    async fn has_none_ready(&self, queue: &QueueEntry) -> bool {
-        matches!(self.queues.counts(queue).await, Ok(Some(counts)) if counts.ready == 0)
+        answer.await.unwrap_or_else(|_| Err(shutdown_error()))
     }
 
     /// Waits a moment for the declaration of a queue to go, after the queue has answered that it is deleted.
@@ -75,8 +55,8 @@ impl Shared {
 
     /// Waits until the transactions that a queue has decided so far have reached their targets.
     ///
-    /// The queue has the only durable copy of their messages. Suppose that a worker commits a result while the node of its
-    /// target goes down, and an operator then deletes the queue of jobs. The job would be acknowledged, and the result gone.
+    /// The queue has the only durable copy of their messages. Suppose that a worker commits a result while its
+    /// target loses its majority, and an operator then deletes the queue of jobs. The job would be acknowledged, and the result gone.
     async fn wait_for_commits(&self, queue: &QueueEntry) -> Result<(), AmqpError> {
         // The metadata task reports a queue that does not answer at all.
         let Ok(Ok(Some(counts))) = timeout(DEAD_LETTERS_TIMEOUT, self.queues.counts(queue)).await else {
@@ -90,8 +70,7 @@ impl Shared {
             return Ok(());
         }
         Err(precondition_failed(format!(
-            "{} in use: it holds committed messages for an unavailable queue; start the node that is down, \
-             or remove it from the cluster",
+            "{} in use: it holds committed messages for an unavailable queue; start the nodes that are down",
             describe_object("queue", &queue.name, &queue.vhost)
         ))
         .about_queue(&queue.name))
@@ -122,10 +101,4 @@ impl Shared {
         }
         true
     }
-}
-
-fn migration_error(queue: &QueueEntry) -> AmqpError {
-    let name = describe_object("queue", &queue.name, &queue.vhost);
-    AmqpError::temporary(format!("{name} is being replicated, as its policy requires; try again later"))
-        .about_queue(&queue.name)
 }

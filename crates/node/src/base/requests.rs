@@ -217,9 +217,6 @@ pub enum Goal {
     FewerDeadLetters(u64),
     /// The transactions up to this number, which the queue has decided, have reached their targets.
     CommitsArrived(u64),
-    NoConsumers,
-    /// The queue has neither consumers nor unacknowledged messages.
-    NoHolders,
     /// [`QueueCounts::is_starved`] has this value.
     Starved(bool),
 }
@@ -229,8 +226,6 @@ impl Goal {
         match self {
             Self::FewerDeadLetters(count) => counts.dead_lettering < count,
             Self::CommitsArrived(last) => counts.pending_commits.is_none_or(|(oldest, _)| oldest > last),
-            Self::NoConsumers => counts.consumers == 0,
-            Self::NoHolders => counts.consumers == 0 && counts.unacked == 0,
             Self::Starved(is_starved) => counts.is_starved == is_starved,
         }
     }
@@ -331,8 +326,6 @@ pub struct DeleteCondition {
 pub enum DeleteError {
     InUse,
     NotEmpty,
-    /// The answer is known only when the migration has advanced.
-    Migrating,
 }
 
 /// Reason why a consumer was rejected.

@@ -6,7 +6,6 @@
 //! - The node of a queue does not respond. It will return, or be declared down, which deletes its exclusive and transient
 //!   queues. A client whose node has crashed declares its exclusive queue again in exactly this moment.
 //! - The connection of an exclusive queue has ended, and the queue is not deleted yet.
-//! - A queue is being migrated, and its successor does not know yet whether it is empty.
 //! - This node is not up to date, so it may lack a new queue, exchange, user or permission.
 //!
 //! Such a request fails with a [temporary](AmqpError::temporary) error. A connection repeats it until its `RetryDeadline`

@@ -77,6 +77,11 @@ impl CleanStop {
         Some([record::STARTED, record::DELIVERED, record::CLEAN_STOP].contains(&kind))
     }
 
+    /// Forgets a queue whose messages have got other numbers.
+    pub fn forget(&mut self, id: QueueId) {
+        self.delivered.remove(&id);
+    }
+
     /// Returns the argument for [`Queue::finish_recovery`].
     pub fn delivered(&self, id: QueueId) -> Option<&Delivered> {
         let is_clean = self.shards.values().all(|is_clean| *is_clean);

@@ -1,5 +1,5 @@
-//! The one way of a message from a queue to others. Dead letters, delayed and refused messages, moves, copies,
-//! restores and migrations all use it.
+//! The one way of a message from a queue to others. Dead letters, delayed and refused messages, moves, copies
+//! and restores all use it.
 //!
 //! 1. The source finds the target queues.
 //! 2. `TransferBatches` collects the messages for each target.

@@ -14,7 +14,7 @@ use warren_cluster::formation::membership::Membership;
 use warren_cluster::groups::GroupTask;
 use warren_cluster::handle::Cluster;
 use warren_cluster::inputs::{GroupInput, ManagerInput};
-use warren_cluster::maintenance::certificates;
+use warren_cluster::maintenance::{certificates, majorities};
 use warren_cluster::manager::admin_requests::LogEnd;
 use warren_cluster::manager::planner::PlanOptions;
 use warren_cluster::manager::{FailNode, ManagerOptions, NodeEnvironment};
@@ -24,7 +24,7 @@ use warren_cluster::metadata::replicated_state::MetadataState;
 use warren_cluster::queue_client::QueueClient;
 use warren_cluster::queue_server::QueueServer;
 use warren_cluster::transport::{LinkOptions, PeerLinks};
-use warren_cluster::{groups, manager, queue_migration};
+use warren_cluster::{groups, manager};
 use warren_config::Config;
 use warren_node::base::clock::Clock;
 use warren_node::base::cluster::placement::Placement;
@@ -156,10 +156,8 @@ impl Node {
         // reported only once.
         member.dispatch.set_tasks(&self.shared, &member.cluster);
         self.supervise_optional(
-            "queue migration",
-            self.after_conversion(
-                self.aside(queue_migration::run(Arc::clone(&self.shared), Arc::clone(&member.cluster))),
-            ),
+            "majorities",
+            self.after_conversion(majorities::run(Arc::clone(&member.cluster))),
         );
         self.supervise(
             "rescue",
@@ -279,13 +277,15 @@ impl Node {
 
     fn start_manager(&self, member: &ClusterMember) {
         let Some(config) = &self.shared.config.cluster else { return };
+        let mut handlers = node_requests::handlers(&self.admin);
+        self.add_conversion_handlers(&mut handlers);
         let environment = NodeEnvironment::new(
             Arc::clone(&self.shared),
             Arc::clone(&member.cluster),
             Arc::clone(&member.links),
             Membership { has_log: true, ..member.membership.clone() },
             self.fail_node(),
-            node_requests::handlers(&self.admin),
+            handlers,
         );
         let options = ManagerOptions {
             plan: PlanOptions {

@@ -75,6 +75,7 @@ pub(super) fn initial_state(membership: &Membership, addresses: &NodeAddresses) 
 }
 
 fn store_queue(cold: &ColdStore, id: QueueId, queue: &mut Queue, now_ms: u64) -> Result<(), StorageError> {
+    queue.record_high_water_marks();
     let chunks = queue.checkpoint();
     let mut row = queue.row();
     queue.append_tables(&mut row);

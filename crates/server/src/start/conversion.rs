@@ -6,18 +6,20 @@
 //!
 //! 1. `Waiting`, or `Resuming` after a restart: the node applies all committed entries, and checks its disk space.
 //! 2. `Ready`: the node raises the version in `FORMAT`. Up to here, the earlier release can still use the directory.
-//! 3. `Converting`: the node rewrites its data. All directories are marked by now. Otherwise the operator could restart a
+//! 3. `Converting`: the node empties its log. All directories are marked by now. Otherwise the operator could restart a
 //!    majority with the earlier release, which would append old entries to logs whose replicas are converted elsewhere.
-//! 4. `Converted`: the node raises the version of the topology, which ends the conversion on all nodes.
+//! 4. `Copying`: the node fetches what it needs from the others, and rewrites its data.
+//! 5. `Converted`: the node raises the version of the topology, which ends the conversion on all nodes.
 //!
 //! The stage is not stored. A node that restarts before its topology has the new version begins again, while the others wait
-//! for it. So every step must be idempotent, and [`Node::rewrite_data`] must accept data that it has rewritten in part.
+//! for it. So every step must be idempotent, and must accept data that it has rewritten in part.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use warren_broker::ids::Home;
 use warren_broker::topology::Topology;
 use warren_cluster::inputs::GroupInput;
 use warren_cluster::maintenance::checkpoint::checkpoint;
@@ -30,6 +32,7 @@ use warren_node::base::resources::machine;
 use warren_storage::{FormatFile, oldest_version};
 
 use super::failure::StartError;
+use super::version_1::cannot_write;
 use super::{Node, has_metadata};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,7 +52,8 @@ pub(super) fn first_stage(format: &FormatFile, topology: &Topology) -> Option<Co
 }
 
 /// Refuses a start that could not convert its data, before the recovery writes to the directory. The space is that of the
-/// recovery and of [`Node::rewrite_data`] together, so that an operator who frees it is not refused again after the recovery.
+/// recovery and of [`Node::empty_log`] together, so that an operator who frees it is not refused again after the recovery.
+/// Only the queues of other nodes cannot be measured yet.
 pub(super) fn check_before_recovery(config: &Config, format: &FormatFile) -> Result<(), StartError> {
     if format.version() >= oldest_version() {
         return Ok(());
@@ -96,6 +100,7 @@ impl Node {
                 () = self.shared.current_topology.until(|topology| topology.cluster_version() >= to) => {}
                 Err(error) = self.pass_stages() => return Err(error),
             }
+            self.delete_predecessors();
             self.shared.conversion.set_stage(None);
             let groups = self.cluster_member.iter().flat_map(|member| &member.cluster.groups);
             groups.for_each(|group| group.push(GroupInput::Converted));
@@ -106,11 +111,13 @@ impl Node {
 
     async fn pass_stages(&self) -> Result<(), StartError> {
         self.await_members().await;
-        check_disk_space(&self.shared.config, self.log.live_bytes())?;
+        check_disk_space(&self.shared.config, self.log.live_bytes() + self.bytes_to_copy().await?)?;
         self.enter(ConversionStage::Ready).await;
         upgrade::record_version(&self.shared, oldest_version())?;
         self.enter(ConversionStage::Converting).await;
-        self.rewrite_data().await?;
+        self.release_queues().await?;
+        self.enter(ConversionStage::Copying).await;
+        self.copy_queues().await?;
         self.enter(ConversionStage::Converted).await;
         while let Err(error) = upgrade::raise(&self.shared, oldest_version()).await {
             tracing::warn!(error, "conversion: cannot raise the cluster version yet; trying again");
@@ -121,7 +128,7 @@ impl Node {
 
     /// Moves everything from the old logs to the cold store. No entry of the old version is then left for a leader to send,
     /// so a member never has to apply one after its topology has the new version.
-    async fn rewrite_data(&self) -> Result<(), StartError> {
+    pub(super) async fn empty_log(&self) -> Result<(), StartError> {
         let mut logged = Instant::now();
         let log_progress = |written: usize, all: usize| {
             if written == all || logged.elapsed() >= LOG_INTERVAL {
@@ -132,7 +139,7 @@ impl Node {
         let (cluster, cold) = (self.cluster(), self.cold.checkpoints());
         let written =
             checkpoint(&self.shared, cluster.as_deref(), &self.log, &cold, &self.former_shards, log_progress);
-        written.await.ok_or_else(|| StartError::System("cannot write the converted data".to_owned()))
+        written.await.ok_or_else(cannot_write)
     }
 
     /// Reports a stage to the other members, and waits until they have reached it too.
@@ -156,6 +163,13 @@ impl Node {
 
     async fn obstacle(&self) -> Option<String> {
         let cluster = self.cluster()?;
+        // No checkpoint can take the messages of such a queue out of the old log.
+        let mut homes = (1..=cluster.layout.groups).map(Home::Group).chain([Home::Node(cluster.own_node())]);
+        if homes.any(|home| !self.shared.stopped_parts.broken_queues(home).is_empty()) {
+            let text = "a queue of this node has stopped after an internal error: restart the node, or return to the \
+                        earlier release and delete the queue";
+            return Some(text.to_owned());
+        }
         // Before the status: its list of members is complete only if this node knew all metadata by then.
         let is_up_to_date = self.control().cluster().is_up_to_date();
         let status = match self.control().cluster().status(false).await {

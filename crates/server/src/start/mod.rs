@@ -2,7 +2,7 @@
 //!
 //! - `load`, `recover`: open log and cold store, and recover the state from them
 //! - `check`: finds out what a salvage would lose, without starting
-//! - `conversion`: converts the data of an earlier release
+//! - `conversion`: converts the data of an earlier release; `version_1`: its steps for that cluster version
 //! - `repair`: recovers a node of a cluster in spite of damage
 //! - `peer_setup`, `cluster_creation`, `cluster`: joins, creates and starts a cluster
 //! - `tasks`: starts the node's tasks
@@ -18,6 +18,7 @@ mod peer_setup;
 pub(super) mod recover;
 mod repair;
 mod tasks;
+mod version_1;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -33,7 +34,6 @@ use warren_cluster::handle::Cluster;
 use warren_cluster::inputs::GroupControl;
 use warren_cluster::maintenance::scrub::Scrubber;
 use warren_cluster::maintenance::{certificates, disk_reserve};
-use warren_cluster::queue_migration;
 use warren_cluster::repair::RepairState;
 use warren_cluster::upgrade;
 use warren_config::{Config, Port};
@@ -335,7 +335,7 @@ impl Node {
     }
 
     /// Waits until a restarted node has applied the latest metadata. Without a majority, continues after a
-    /// timeout, because clients may only need queues of this node.
+    /// timeout, so that clients learn why the node cannot serve them.
     async fn wait_until_up_to_date(&self) {
         let Some(cluster) = &self.shared.cluster else { return };
         let (mut version, mut stuck_ms) = (self.shared.topology_version(), 0);
@@ -346,7 +346,7 @@ impl Node {
             stuck_ms = if before == version && !cluster.is_applying() { stuck_ms + step_ms } else { 0 };
             if stuck_ms >= MAJORITY_TIMEOUT_MS {
                 return tracing::warn!(
-                    "no majority of the cluster found: accepting clients, but replicated queues are \
+                    "no majority of the cluster found: accepting clients, but durable queues are \
                      unavailable"
                 );
             }
@@ -420,10 +420,6 @@ impl Node {
     /// Returns the failure that stopped the node.
     pub async fn stop(self) -> Result<(), String> {
         self.admin.shovels.stop().await;
-        let _paused_migrations = match &self.cluster_member {
-            Some(member) => queue_migration::pause(&member.cluster, SHUTDOWN_TIMEOUT).await,
-            None => None,
-        };
         self.drain().await;
         self.cancel_jobs().await;
         self.shared.shutdown.begin();

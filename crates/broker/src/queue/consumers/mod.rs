@@ -443,18 +443,6 @@ impl QueueConsumers {
         }
     }
 
-    /// Suspends the consumers of clients in a queue that a replicated one has replaced.
-    ///
-    /// Such a queue has lost its settings, so that the migration can take all messages. Until the consumers have moved to
-    /// the successor, they would otherwise get them too, regardless of a rate, a pause or their groups.
-    pub(super) fn suspend_clients(&mut self) {
-        let clients: Vec<_> =
-            self.specs().filter(|spec| spec.channel.is_some()).map(|spec| spec.id).collect();
-        for id in clients {
-            self.suspend(id);
-        }
-    }
-
     /// Refills the window after bytes were written to the consumer's socket.
     pub(super) fn refill_window(&mut self, id: ConsumerId, bytes: u64) {
         // The consumer may have been cancelled.

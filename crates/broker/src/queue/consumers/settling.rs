@@ -25,7 +25,6 @@ pub(in crate::queue) fn settle_deliveries(
         Settlement::Reject if core.options.dead_letters => dead_letter(core, ranges, effects),
         Settlement::Reject => remove(core, ranges, Exit::Rejected),
         Settlement::Ack => remove(core, ranges, if is_automatic { Exit::NoAck } else { Exit::Acknowledged }),
-        Settlement::Migrate => remove(core, ranges, Exit::Migrated),
         Settlement::Requeue | Settlement::Fail | Settlement::Release => {
             requeue(core, ranges, settlement, now_ms, effects)
         }

@@ -31,7 +31,7 @@ struct Limited {
 /// Takes the tokens that deliveries may have spent without a trace in the store.
 ///
 /// A replicated queue delivers only after the commit of its record. Any other does not wait for the sync, so a crash can
-/// lose the last records. The successor in a migration has no record of its predecessor.
+/// lose the last records.
 pub(in crate::queue) fn take_tokens_in_doubt(core: &mut Core, now_ms: u64) {
     let DeliveryLimits { rate, tenant_rate, .. } = core.options.features().limits;
     let mut buckets = core.states.store.tables().buckets().clone();

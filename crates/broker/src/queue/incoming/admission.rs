@@ -8,8 +8,6 @@
 //! the gate as a whole, and stores them when it is logged (`commits`).
 //!
 //! [`Source::rules`] says which checks apply.
-//!
-//! A migration passes no gate: the messages of a predecessor have passed all checks there, and are always stored.
 
 use super::producers::sequence_of;
 use crate::batch::{self, Batch, Message};
@@ -137,12 +135,8 @@ pub(in crate::queue) fn gate<'q>(
             (count.saturating_add(charged.messages), bytes.saturating_add(charged.bytes))
         }
         // With `drop-head` an estimate that is too low would lose messages. So the queue counts as full while some
-        // of them are not counted or still migrating.
-        false => core
-            .states
-            .usage_with_claims()
-            .filter(|_| !core.options.awaits_older_messages())
-            .unwrap_or((u64::MAX, u64::MAX)),
+        // of them are not counted.
+        false => core.states.usage_with_claims().unwrap_or((u64::MAX, u64::MAX)),
     });
     let tenants =
         kind.tenants().filter(|_| rules.limits_tenants && may_reject).zip(core.options.settings.max_length);

@@ -8,9 +8,8 @@ use crate::queue::core::Core;
 use crate::queue::incoming::{admission, duplicates, producers, quota};
 use crate::queue::kinds::waiting::half_messages;
 use crate::queue::kinds::{Kind, retained, waiting};
-use crate::queue::ranks::LaneUse;
 use crate::queue::store::{Change, base_of};
-use crate::queue::{CommitKey, Effect, Priorities, expiry, migration};
+use crate::queue::{CommitKey, Effect, Priorities, expiry};
 use crate::role::QueueRole;
 use crate::source::Source;
 use crate::trace::Event;
@@ -31,9 +30,6 @@ pub(in crate::queue) fn receive(
         }
         Source::HalfMessage(key) | Source::Transaction(key) => {
             enqueue_committed(core, kind, source, key, batch, now_ms, effects);
-        }
-        Source::Migration { requeues } => {
-            migration::enqueue_migrated(core, kind, &batch, requeues, now_ms, effects);
         }
         Source::Restore { first_offset: None } => enqueue_restored(core, kind, batch, now_ms, effects),
         // A stream has taken an offset that it can use out of the command.
@@ -191,14 +187,7 @@ pub(in crate::queue) fn add_message_changes(
         }
     } else if let Some(priorities) = lane_priorities(core) {
         for (priority, part) in split_by_priority(&batch, priorities) {
-            add_lane_changes(
-                core,
-                core.options.lane_base(LaneUse::Own(priority)),
-                part,
-                is_passing,
-                now_ms,
-                changes,
-            );
+            add_lane_changes(core, base_of(priority), part, is_passing, now_ms, changes);
         }
     } else {
         add_lane_changes(core, single_lane(core), batch, is_passing, now_ms, changes);
@@ -224,7 +213,7 @@ fn add_lane_changes(
 
 /// Returns `None` if all new messages go to one lane, or to those of their tenants.
 #[inline]
-pub(in crate::queue) fn lane_priorities(core: &Core) -> Option<Priorities> {
+fn lane_priorities(core: &Core) -> Option<Priorities> {
     let layout = core.states.store.layout();
     core.options.priorities.filter(|_| !layout.ignores_priorities && layout.tenants.is_none())
 }
@@ -236,10 +225,10 @@ pub(in crate::queue) fn lane_priorities(core: &Core) -> Option<Priorities> {
 #[inline(always)]
 fn single_lane(core: &Core) -> u64 {
     let Some(priorities) = core.options.priorities else {
-        return core.options.lane_base(LaneUse::Own(0));
+        return base_of(u8::MAX);
     };
     let used = core.states.lanes().iter().filter(|lane| lane.alive() > 0).map(|lane| lane.base());
-    used.fold(core.options.lane_base(LaneUse::Own(priorities.of(None))), u64::max)
+    used.fold(base_of(priorities.of(None)), u64::max)
 }
 
 /// Makes the messages among applied changes ready, and offers them to consumers. `is_synced` says that the log has

@@ -207,7 +207,7 @@ impl Kind {
         effects: &mut Vec<Effect>,
     ) {
         let event = match settlement {
-            Settlement::Ack | Settlement::Migrate => Event::Acknowledged,
+            Settlement::Ack => Event::Acknowledged,
             Settlement::Reject => Event::Rejected,
             _ => Event::Requeued,
         };
@@ -231,13 +231,8 @@ pub(in crate::queue) fn may_consume(core: &Core, exclusive: bool) -> bool {
 }
 
 /// Returns one of the consumers that a new consumer must be compatible with.
-///
-/// The consumer of a migration, which has no channel, does not count. A node that has not learned of the migration yet
-/// still subscribes its clients to the replaced queue, and moves them to the successor a moment later. An exclusive
-/// consumer or the worker of a partition would otherwise be refused because of a consumer that no client can see.
 fn first_rival(core: &Core) -> Option<ConsumerId> {
-    let is_rival = |spec: &&ConsumerSpec| !core.options.is_replaced() || spec.channel.is_some();
-    core.consumers.specs().find(is_rival).map(|spec| spec.id)
+    core.consumers.specs().next().map(|spec| spec.id)
 }
 
 /// Returns the prepared settlements, except those of unnamed stream consumers, whose deliveries end with the consumer.

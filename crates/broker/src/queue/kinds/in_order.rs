@@ -28,8 +28,7 @@ pub(super) fn serve(core: &mut Core, effects: &mut Vec<Effect>) {
 #[inline(never)]
 fn deliver_ready(core: &mut Core, effects: &mut Vec<Effect>) {
     while core.states.ready() > 0 && core.consumers.next_ready().is_some() {
-        // The ready messages may have to wait for older ones, which a migration still brings.
-        let Some((at, seq)) = core.states.next_deliverable(&core.options) else { return };
+        let Some((at, seq)) = core.states.next_ready() else { return };
         if !core.states.ensure_in_memory(at, seq, effects) {
             return;
         }
@@ -148,7 +147,7 @@ fn count_delivered(
 fn answer_gets(core: &mut Core, effects: &mut Vec<Effect>) {
     while let Some(no_ack) = core.consumers.next_get() {
         let is_allowed = !core.options.paused && core.consumers.throttle.room(no_ack) > 0;
-        let next = if is_allowed { core.states.next_deliverable(&core.options) } else { None };
+        let next = if is_allowed { core.states.next_ready() } else { None };
         match next {
             None => answer_empty(core, effects),
             Some((at, seq)) if !core.states.ensure_in_memory(at, seq, effects) => return,

@@ -29,7 +29,6 @@ use crate::queue::core::Core;
 use crate::queue::deletion::grace_period;
 use crate::queue::incoming::{duplicates, producers};
 use crate::queue::kinds::waiting::half_messages;
-use crate::queue::migration;
 use crate::queue::transactions::{commits, prepared};
 use crate::role::QueueRole;
 use crate::trace::Event;
@@ -148,9 +147,6 @@ impl Kind {
     pub(super) fn serve_consumers(&mut self, core: &mut Core, effects: &mut Vec<Effect>) {
         if core.has_overdue_messages || core.are_deliveries_recovering {
             return;
-        }
-        if core.options.is_replaced() {
-            migration::turn_clients_away(core, effects);
         }
         core.consumers.begin_round(core.states.unacked());
         match self {

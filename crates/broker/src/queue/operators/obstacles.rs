@@ -16,7 +16,7 @@ const REQUEUE_MEMORY_MS: u64 = 60_000;
 /// The state of a queue that may keep its messages from being processed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacles {
-    /// `None` if the queue can deliver, or is empty and not being migrated.
+    /// `None` if the queue can deliver, or is empty.
     pub waiting_for: Option<WaitReason>,
     pub slowest_consumer: Option<SlowestConsumer>,
     /// The consumer that has a backlog to itself, while the others have at most one message each.
@@ -55,8 +55,6 @@ pub enum WaitReason {
         count: u64,
         next_in_ms: u64,
     },
-    /// Older messages are still moving here from the queue that a policy has replaced by a replicated one.
-    Migration,
     /// The queue, or each tenant with ready messages, has used its `limit` of deliveries per period. At this rate, the
     /// backlog is gone after `drained_in_ms`.
     Rate {
@@ -145,7 +143,7 @@ pub struct LastReader {
 
 /// Returns `None` if nothing is in the way, which is true for most queues.
 pub(in crate::queue) fn obstacles(core: &Core, kind: &Kind, now_ms: u64) -> Option<Box<Obstacles>> {
-    if core.states.store.alive() == 0 && !core.options.awaits_older_messages() {
+    if core.states.store.alive() == 0 {
         return None;
     }
     let obstacles = Obstacles {
@@ -217,7 +215,6 @@ fn wait_reason(core: &Core, kind: &Kind, now_ms: u64) -> Option<WaitReason> {
         _ if dead_letters > 0 && (is_empty || core.has_overdue_messages) => {
             WaitReason::DeadLetters { count: dead_letters }
         }
-        _ if is_empty && options.awaits_older_messages() => WaitReason::Migration,
         _ if is_empty => return None,
         _ if options.paused => WaitReason::Paused,
         // The messages of a stream stay after they have been read.
@@ -236,9 +233,6 @@ fn wait_reason(core: &Core, kind: &Kind, now_ms: u64) -> Option<WaitReason> {
 /// Returns why ready messages do not reach the consumers.
 fn consumer_wait_reason(core: &Core, kind: &Kind, now_ms: u64) -> Option<WaitReason> {
     let full = core.consumers.reason_if_full(now_ms);
-    if full.is_none() && core.options.awaits_older_messages() {
-        return Some(WaitReason::Migration);
-    }
     // A round that has ended with full consumers has not asked all tenants.
     let (throttle, tenants) = (&core.consumers.throttle, kind.tenants().filter(|_| full.is_none()));
     let of_limits = throttle

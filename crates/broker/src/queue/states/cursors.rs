@@ -122,12 +122,4 @@ impl MessageStates {
         marks.redelivered_below = marks.redelivered_below.max(seq + 1);
         marks.left_below = marks.left_below.max(seq + 1);
     }
-
-    /// Lets all present messages of a lane count as delivered before.
-    pub(in crate::queue) fn mark_redelivered(&mut self, lane: usize) {
-        let end = self.lanes().get(lane).next_seq();
-        let marks = self.marks_mut(lane);
-        marks.redelivered_below = end;
-        marks.left_below = end;
-    }
 }

@@ -1,7 +1,7 @@
 //! Logs high-water marks ahead of deliveries and dead letters, so that a crash marks few messages as redelivered.
 //!
 //! Some frameworks count the flag `redelivered` as a failed attempt. If a recovery set it for a whole backlog, one failover
-//! would fail all those jobs. A quorum or mirrored queue therefore logs two bounds: a message number for each lane, and a
+//! would fail all those jobs. A replicated or quorum queue therefore logs two bounds: a message number for each lane, and a
 //! due time. After a crash, only the messages within them may be repetitions.
 //!
 //! No message may leave before the mark that covers it is durable, or a crash would repeat it without the flag. A group

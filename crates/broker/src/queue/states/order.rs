@@ -112,32 +112,15 @@ impl MessageSource for RequeuedMessages<'_> {
 }
 
 impl MessageStates {
-    /// Returns the next message that may be delivered, and its segment.
-    #[inline(always)]
-    pub(in crate::queue) fn next_deliverable(&mut self, options: &Options) -> Option<(SegmentPosition, u64)> {
-        if options.awaits_older_messages() {
-            return self.next_ready_in(|lane| !options.must_lane_wait(lane.base()));
-        }
-        self.next_ready()
-    }
-
     /// Returns the next ready message and its segment.
-    #[inline]
-    pub(in crate::queue) fn next_ready(&mut self) -> Option<(SegmentPosition, u64)> {
-        self.next_ready_in(|_| true)
-    }
-
-    /// Returns the next ready message in the lanes for which `accepts` returns true.
     #[inline(always)]
-    fn next_ready_in(&mut self, accepts: impl Fn(&Lane) -> bool) -> Option<(SegmentPosition, u64)> {
+    pub(in crate::queue) fn next_ready(&mut self) -> Option<(SegmentPosition, u64)> {
         let lanes = self.lanes();
-        let requeued = self.requeued.iter().find(|seq| accepts(lanes.containing(*seq)));
+        let requeued = self.requeued.iter().next();
         // Requeued messages precede the others of their lane, but lanes of higher priority come first.
         let lanes_before = requeued.map_or_else(|| lanes.count(), |seq| lanes.lane_of(seq));
         for lane in 0..lanes_before {
-            if accepts(self.store.lanes().get(lane))
-                && let Some(next) = self.next_undelivered(lane)
-            {
+            if let Some(next) = self.next_undelivered(lane) {
                 return Some(next);
             }
         }

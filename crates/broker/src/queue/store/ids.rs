@@ -90,6 +90,18 @@ impl Ids {
         self.memory_bytes += id.len() + ENTRY_BYTES;
     }
 
+    /// Gives the messages of the IDs other numbers.
+    pub(super) fn renumber(&mut self, new_seq: impl Fn(u64) -> u64) {
+        let old = std::mem::take(self);
+        for id in old.by_position.values() {
+            let KnownId { mut lifetime, is_durable, .. } = old.by_value[id];
+            if let Lifetime::WhileQueued(seq) = &mut lifetime {
+                *seq = new_seq(*seq);
+            }
+            self.insert(id, lifetime, is_durable);
+        }
+    }
+
     /// Returns whether a durable ID was removed.
     pub(super) fn forget_through(&mut self, id: &[u8]) -> bool {
         let Some(last) = self.by_value.get(id).map(|known| known.position) else { return false };

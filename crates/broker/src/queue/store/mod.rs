@@ -28,6 +28,7 @@
 //! - `cold`: moves bytes; `chunk`, `row`: the formats in the cold store
 //! - `compaction`: removes settled messages from chunks
 //! - `digest`: compares replicas; `image`: the messages at one moment, for a backup
+//! - `version_1`: converts the lanes that only cluster version 1 had
 
 mod bits;
 mod body_lengths;
@@ -51,6 +52,7 @@ mod retained;
 mod row;
 mod segment;
 mod tables;
+mod version_1;
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -78,6 +80,7 @@ pub(super) use segment::{
 };
 pub use tables::CommitKey;
 pub(super) use tables::{Forward, Layout, Prepared, StoredOffset, StoredReader, Tables};
+pub use version_1::Renumbering;
 
 use crate::batch;
 use crate::debug_unreachable;

@@ -20,7 +20,6 @@ mod duplicates;
 mod expiry;
 mod features;
 mod limits;
-mod migration;
 mod model;
 mod priorities;
 mod queue_lifetime;

@@ -69,8 +69,6 @@ pub(crate) struct NodeView {
     /// Whether another node reaches more nodes, as in the first moments after a start. As a leader, this one would get no
     /// report from the others, and would take the messages of their consumers back.
     pub(crate) is_less_connected: bool,
-    /// For a leaving node, the number of its queues whose messages are still moving to replicated queues.
-    pub(crate) unmigrated_queues: u64,
 }
 
 /// The role that a node or its operator requests.
@@ -193,16 +191,14 @@ impl ClusterView {
         self.has_intent(node, NodeIntent::Leave) || (node < self.next_node && !self.nodes.contains_key(&node))
     }
 
-    /// Returns whether a leaving node may still have a replica of queues, or messages to migrate. A group without a
+    /// Returns whether a leaving node may still have a replica of queues. A group without a
     /// leader reports no members, so it may include the node.
     fn may_have_queues(&self, node: NodeId) -> bool {
         let may_include = |group: &GroupOverview| {
             !is_metadata_group(group.group)
                 && (group.members.is_empty() || group.members.iter().any(|member| member.node == node))
         };
-        self.nodes
-            .get(&node)
-            .is_some_and(|known| known.unmigrated_queues > 0 || self.groups.iter().any(may_include))
+        self.nodes.contains_key(&node) && self.groups.iter().any(may_include)
     }
 
     /// Returns whether the node is unknown. It may have joined just now.

@@ -51,12 +51,16 @@ impl EntryContext<'_> {
         command: Command,
     ) -> Result<MetadataReply, AmqpError> {
         let outcome = self.topology.apply_from(requester, command)?;
+        Ok(self.add_outcome(outcome))
+    }
+
+    fn add_outcome(&mut self, outcome: Outcome) -> MetadataReply {
         self.effects.topology_changed |= outcome.created || !outcome.changes.is_empty();
         self.changes.extend_from_slice(&outcome.changes);
         let queue = outcome.queue.as_ref().map(|queue| queue.id);
         let result = MetadataReply { created: outcome.created, queue, node: None };
         self.effects.outcomes.push(outcome);
-        Ok(result)
+        result
     }
 
     fn put(&mut self, row: Row) {
@@ -172,6 +176,12 @@ impl MetadataState {
                 let node = entry.node_run.node;
                 let is_leaving = self.members.nodes.get(&node).is_some_and(|member| member.is_leaving);
                 return context.apply_topology(RequestingNode { node, is_leaving }, command.clone());
+            }
+            MetadataCommand::TopologyInOutage { command, unavailable_groups } => {
+                let apply =
+                    |topology: &mut Topology| topology.apply_from(entry.node_run.node, command.clone());
+                let outcome = context.topology.avoiding_groups(unavailable_groups, apply)?;
+                return Ok(context.add_outcome(outcome));
             }
             MetadataCommand::AddMember { name, peer_address, client_address, placement, replaces } => {
                 let member = MemberNode {

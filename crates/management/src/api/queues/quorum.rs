@@ -39,14 +39,14 @@ impl Serialize for Row<'_> {
     }
 }
 
-/// Returns the status of each replica of a quorum or mirrored queue.
+/// Returns the status of each replica of a quorum queue or a replicated classic queue.
 pub(super) async fn status(
     State(api): State<Api>,
     caller: Caller,
     Path((vhost, name)): ObjectPath,
 ) -> ApiResult {
     let queue = super::require_queue(&caller, &vhost, &name)?;
-    if !queue.is_replicated() || queue.settings.is_stream() {
+    if !queue.is_replicated() && !queue.settings.is_quorum() || queue.settings.is_stream() {
         let failed = json!({"status": "failed", "reason": "classic_queue_not_supported"});
         return Ok(reply::with_status(StatusCode::SERVICE_UNAVAILABLE, &failed));
     }

@@ -89,10 +89,10 @@ impl Row {
         object.optional("readers", self.queue.entry.settings.is_stream().then(readers))
     }
 
-    /// Writes the replicas as RabbitMQ does for a quorum queue, also for a mirrored one.
+    /// Writes the replicas as RabbitMQ does for a quorum queue, also for a replicated classic one.
     fn write_replicas<S: Serializer>(&self, object: &mut Object<S>) -> Result<(), S::Error> {
         let QueueInfo { entry, node, members, online, in_sync, .. } = &self.queue;
-        if !entry.is_replicated() {
+        if !entry.is_replicated() && !entry.settings.is_quorum() && !entry.settings.is_stream() {
             return Ok(());
         }
         object.field("leader", node)?;

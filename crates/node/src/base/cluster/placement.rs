@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use amq_protocol::types::FieldTable;
 use serde::{Deserialize, Serialize};
-use warren_broker::arguments::describe_object;
+use warren_broker::arguments::{describe_object, text};
 use warren_broker::ids::NodeId;
 use warren_broker::topology::{Command, ReplicaRequest, Topology};
 use warren_config::ClusterConfig;
@@ -24,7 +25,7 @@ const ZONES_MIN: usize = 3;
 pub struct Placement {
     /// `cluster.zone`. A node without one counts as a zone of its own.
     pub zone: Option<String>,
-    /// `cluster.replicas`.
+    /// `cluster.replicas`; 0 leaves the number to the size of the cluster.
     pub replicas: u16,
 }
 
@@ -87,14 +88,17 @@ impl<'a> Zones<'a> {
 #[derive(Debug)]
 pub struct Capacity<'a> {
     zones: Zones<'a>,
-    /// The largest `cluster.replicas` of these nodes. With the smallest, one new node with a default configuration
+    /// The largest `cluster.replicas` of these nodes. With the smallest, one node with another configuration
     /// would take replicas away from all queues.
     configured_replicas: usize,
 }
 
 impl<'a> Capacity<'a> {
     pub fn of(nodes: impl Iterator<Item = &'a Placement> + Clone) -> Self {
-        let configured = nodes.clone().map(|node| node.replicas).max().unwrap_or(0).max(1);
+        // Four replicas survive only one failure, like three.
+        let default = if nodes.clone().count() >= 5 { 5 } else { 3 };
+        let configured = nodes.clone().map(|node| if node.replicas == 0 { default } else { node.replicas });
+        let configured = configured.max().unwrap_or(default);
         let zones = Zones::of(nodes.map(|node| node.zone.as_deref()));
         Self { zones, configured_replicas: usize::from(configured) }
     }
@@ -162,6 +166,26 @@ pub fn check_requested_replicas(
     Err(if matches!(command, Command::DeclareQueue { .. }) { error.about_queue(name) } else { error })
 }
 
+/// Says what `ha-mode` in the definition of a policy will really do, if that differs from RabbitMQ.
+pub fn explain_replicas(definition: &FieldTable, members: &ClusterMembers) -> Option<String> {
+    let usual = Capacity::of(staying(&members.nodes)).replicas(0);
+    match &*text(definition, "ha-mode")? {
+        "nodes" => Some(format!(
+            "The nodes in ha-params have no effect: the queues get {usual} replicas, on nodes that the cluster chooses."
+        )),
+        "exactly" => match ReplicaRequest::in_policy(definition)?.replicas {
+            asked if asked < usual => Some(format!(
+                "The queues get {usual} replicas instead of {asked}, because a policy cannot lower the cluster's number."
+            )),
+            asked if asked > usual => Some(format!(
+                "The queues get {asked} replicas instead of {usual}, and so do all other queues of their Raft groups."
+            )),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
 /// Returns the placements of the members that are not leaving.
 pub fn staying(members: &BTreeMap<NodeId, MemberNode>) -> impl Iterator<Item = &Placement> + Clone {
     members.values().filter(|member| !member.is_leaving).map(|member| &member.placement)
@@ -185,6 +209,13 @@ mod tests {
             assert_eq!(replicas(zones, 5), expected, "{zones}");
         }
         assert_eq!([1, 2, 3].map(|configured| replicas("aabc", configured)), [1, 2, 3]);
+    }
+
+    #[test]
+    fn by_default_five_nodes_have_five_replicas() {
+        let by_default = |nodes| replicas(&"-".repeat(nodes), 0);
+        assert_eq!([1, 2, 3, 4, 5, 6, 9].map(by_default), [1, 2, 3, 3, 5, 5, 5]);
+        assert_eq!(replicas("-----", 3), 3);
     }
 
     #[test]

@@ -309,9 +309,7 @@ fn emit_deletions(events: &Events, user: &str, outcome: &Outcome) {
     for (vhost, name) in &outcome.deleted_exchanges {
         publish_event_by(events, user, "exchange.deleted", object_fields(name, vhost, []));
     }
-    let is_named = |queue: &QueueEntry| {
-        !queue.role.serves_exchange() && queue.successor.is_none() && !queue.name.is_empty()
-    };
+    let is_named = |queue: &QueueEntry| !queue.role.serves_exchange() && !queue.name.is_empty();
     for queue in outcome.deleted_queues.iter().filter(|queue| is_named(queue)) {
         let fields = object_fields(&queue.name, &queue.vhost, []);
         publish_event_by(events, user, "queue.deleted", fields);

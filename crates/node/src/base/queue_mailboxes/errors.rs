@@ -24,8 +24,7 @@ impl QueueMailboxes {
     /// Returns the error for a queue that does not respond: this node is stopping, or the leader or home node
     /// is unreachable.
     ///
-    /// Clients take 404 for final, so they get it only when the cluster has declared the home node down. Until then the
-    /// link may return, or the queue may be deleted with its node.
+    /// The error for a home node is temporary: its link will return, or the queue will be deleted with the node.
     pub fn unavailable_error(&self, queue: &QueueEntry) -> AmqpError {
         if self.shutdown.has_begun() {
             return shutdown_error();
@@ -38,18 +37,9 @@ impl QueueMailboxes {
             );
             return AmqpError::connection(ReplyCode::InternalError, text).about_queue(&queue.name);
         };
-        let may_return =
-            home != self.own_node() && self.cluster.as_ref().is_some_and(|it| it.members().is_up(home));
         let node = node_name(&self.config, self.cluster.as_deref(), home);
-        // In this order: when a node counts as down, its transient queues have left the topology.
-        if may_return || self.current_topology.snapshot().queue_by_id(queue.id).is_none() {
-            let text =
-                format!("node '{node}' of {name} does not respond; try another node, or try again later");
-            return AmqpError::temporary(text).about_queue(&queue.name);
-        }
-        not_found(format!("home node '{node}' of durable {name} is down or inaccessible"))
-            .about_queue(&queue.name)
-            .excused()
+        let text = format!("node '{node}' of {name} does not respond; try another node, or try again later");
+        AmqpError::temporary(text).about_queue(&queue.name)
     }
 
     /// Like [`Self::unavailable_error`], for a queue that may no longer exist, and a request that cannot be repeated.

@@ -7,7 +7,7 @@
 //!
 //! - When half of the budget is spent, publishers are blocked for a moment.
 //! - The other half is for work that has begun. A publish or a commit that needs more than is left waits.
-//!   Dead letters, delayed messages, migrations and jobs wait in their sources; no alarm stops them, because they may
+//!   Dead letters, delayed messages and jobs wait in their sources; no alarm stops them, because they may
 //!   be the only way of a backlog to its consumers.
 //!
 //! Replication writes messages that were accepted long ago, when a member catches up or gets a new replica. No sender

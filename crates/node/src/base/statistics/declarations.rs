@@ -36,7 +36,7 @@ impl Declarer {
     }
 }
 
-/// The vhost and the name of a queue. Its ID would change with a migration.
+/// The vhost and the name of a queue.
 type QueueKey = (Arc<str>, Arc<str>);
 
 /// For each queue, its latest declarations with previous arguments: the client, their fingerprint, and the time.

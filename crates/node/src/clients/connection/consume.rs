@@ -10,7 +10,7 @@ use warren_broker::arguments::{
 };
 use warren_broker::channel::consumers::ChannelConsumer;
 use warren_broker::channel::unacked::{DeliverySource, Settlement};
-use warren_broker::ids::{Home, TargetQueue};
+use warren_broker::ids::TargetQueue;
 use warren_broker::queue::{ConsumerId, ConsumerSpec, GetReply};
 use warren_broker::topology::{QueueEntry, consumer_bytes};
 use warren_broker::{batch, delivery_count};
@@ -416,12 +416,9 @@ fn consume_error(reason: ConsumeError, entry: &QueueEntry) -> AmqpError {
     }
 }
 
-/// The leader of a replicated queue does not know how many messages the channel's other consumers hold.
-/// RabbitMQ has the same restriction.
+/// Like RabbitMQ, rejects a consumer of a stream on a channel with a global prefetch.
 fn check_global_limit(entry: &QueueEntry, is_limited: bool) -> Result<(), AmqpError> {
-    let is_replicated =
-        matches!(entry.home, Home::Group(_)) && entry.settings.queue_type == QueueType::Quorum;
-    if !is_limited || !is_replicated && !entry.settings.is_stream() {
+    if !is_limited || !entry.settings.is_stream() {
         return Ok(());
     }
     let queue = describe_object("queue", &entry.name, &entry.vhost);

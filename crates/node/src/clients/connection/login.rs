@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, channel};
-use warren_broker::ids::Home;
 use warren_broker::topology::{UserLimits, VhostLimits};
 use warren_protocol::error::{AmqpError, Cause};
 use warren_protocol::inbound::Input;
@@ -197,19 +196,9 @@ impl Session {
         self.connection_limits(vhost).map(drop)
     }
 
-    /// Whether the client is better off on another node. A node that is cut off still serves the consumers of its own durable
-    /// queues, which no other node could. The majority deletes its temporary ones.
-    pub(super) fn must_leave(&self, reason: OutOfService) -> bool {
-        let Context { shared, channels, endpoint, .. } = &self.context;
-        let (topology, here) = (shared.topology(), Home::Node(shared.queues.own_node()));
-        let consumers = channels.iter().flat_map(|(_, channel)| channel.consumers.iter());
-        let mut queues = consumers.filter_map(|consumer| topology.queue_by_id(consumer.target.id)).peekable();
-        let is_served = reason == OutOfService::Isolated
-            && !self.block.is_affected()
-            && !self.publisher.has_unverified()
-            && queues.peek().is_some()
-            && queues.all(|queue| queue.home == here && queue.durable && queue.exclusive.is_none());
-        self.connection.is_running() && !endpoint.is_shovel && !is_served
+    /// Whether the client is better off on another node, if this one is out of service.
+    pub(super) fn must_leave(&self) -> bool {
+        self.connection.is_running() && !self.context.endpoint.is_shovel
     }
 
     pub(super) fn connection_limits(&self, vhost: &str) -> Result<(VhostLimits, UserLimits), AmqpError> {

@@ -20,7 +20,7 @@
 //! - `returns`: returns mandatory messages with their confirms
 //! - `block`: stops publishers while a resource alarm is on
 //! - `budget`: limits the memory for incomplete messages
-//! - `consume`: starts and ends consumers; `consumer_migration`: moves those of migrated queues
+//! - `consume`: starts and ends consumers
 //! - `deliver`, `settle`: fast path of consumers
 //! - `timeouts`: delivery acknowledgement timeout
 //! - `direct_reply`: direct reply-to
@@ -34,7 +34,6 @@
 mod block;
 mod budget;
 mod consume;
-mod consumer_migration;
 mod context;
 mod counters;
 mod declare;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use warren_broker::channel::Channel;
 use warren_broker::channel::unacked::Settlement;
-use warren_broker::ids::QueueId;
 use warren_protocol::connection::{CloseReason, Connection, Event, Limits};
 use warren_protocol::error::{AmqpError, MethodId, Scope};
 use warren_protocol::inbound::{InboundError, Input, LARGE_BODY_BYTES};
@@ -44,8 +43,6 @@ pub(super) struct Session {
     pub(super) block: BlockState,
     /// The place of the connection, which the login protects.
     pub(super) slot: Option<Arc<ConnectionSlot>>,
-    /// Migrated queues whose consumers must move to the successor.
-    pub(super) migrated_queues: Vec<QueueId>,
     pub(super) mqtt: Option<Box<super::mqtt::MqttState>>,
     /// The connection has or had a direct-reply consumer.
     pub(super) has_reply_consumer: bool,
@@ -92,7 +89,6 @@ impl Session {
             budget: BudgetShare::default(),
             block: BlockState::default(),
             slot: None,
-            migrated_queues: Vec::new(),
             mqtt: None,
             has_reply_consumer: false,
             needs_upkeep: true,
@@ -436,9 +432,6 @@ impl Session {
                         channel.unacked.mark_returned(queue, consumer);
                     }
                 }
-                ClientInput::QueueMigrated(queue) if self.uses_queue(queue) => {
-                    self.migrated_queues.push(queue);
-                }
                 ClientInput::Reply { channel, consumer, record } => {
                     self.context.deliver_reply(channel, consumer, &record);
                 }
@@ -448,7 +441,7 @@ impl Session {
                 ClientInput::Close(error) => self.forced_close = Some(error),
                 ClientInput::TakeOver(resumes) => self.note_successor(resumes),
                 ClientInput::ClaimChanged => _ = self.close_if_fenced(),
-                ClientInput::Dismiss(reason) if self.must_leave(reason) => {
+                ClientInput::Dismiss(reason) if self.must_leave() => {
                     self.forced_close = Some(Box::new(reason.error()));
                 }
                 ClientInput::NextDue(reply) => {
@@ -458,8 +451,7 @@ impl Session {
                 }
                 ClientInput::StreamPosition(..) | ClientInput::Dismiss(_) => {}
                 // These only cause an upkeep, which checks the state itself.
-                ClientInput::QueueMigrated(_)
-                | ClientInput::MetadataSynced
+                ClientInput::MetadataSynced
                 | ClientInput::UpToDate
                 | ClientInput::AlarmsChanged
                 | ClientInput::ContinueLargeMessage

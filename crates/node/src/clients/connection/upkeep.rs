@@ -227,7 +227,6 @@ impl Client {
         block.announce(context, connection);
         self.session.check_timeouts();
         self.session.check_deliveries().await;
-        self.session.migrate_consumers().await;
         if self.session.was_closed_by_client
             && !self.session.connection.is_closed()
             && !self.answer_close().await

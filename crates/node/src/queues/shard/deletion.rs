@@ -118,23 +118,13 @@ pub(super) fn check(core: &Core, id: QueueId, condition: DeleteCondition) -> Res
     let was_used = condition.idle_since_ms.is_some_and(|since_ms| slot.queue.last_used_ms() > since_ms);
     // The queue may have asked for this deletion before it got the dead letters that it waits for now.
     let is_in_use = counts.consumers > 0 || slot.queue.has_pending_deletion();
-    // The consumers of a queue that is being migrated have only moved to its successor, which needs its messages.
-    if condition.only_closes && core.shared.topology().successor_of(id).is_some() {
-        return Err(DeleteError::Migrating);
-    }
     if was_used || condition.if_unused && is_in_use {
         return Err(DeleteError::InUse);
     }
     let keeps_leftovers = condition.is_automatic && slot.queue.keeps_leftovers();
     let has_messages = counts.ready + counts.delayed + counts.dead_lettering > 0;
-    // The predecessor's messages would go with the queue.
-    let expects_more = slot.entry.awaits_older_messages();
-    if condition.if_empty && has_messages || keeps_leftovers && (has_messages || expects_more) {
+    if has_messages && (condition.if_empty || keeps_leftovers) {
         return Err(DeleteError::NotEmpty);
-    }
-    // The predecessor may still have messages.
-    if condition.if_empty && expects_more {
-        return Err(DeleteError::Migrating);
     }
     Ok(counts.ready)
 }
@@ -142,16 +132,43 @@ pub(super) fn check(core: &Core, id: QueueId, condition: DeleteCondition) -> Res
 pub(super) fn remove(core: &mut Core, transfers: &mut Transfers, id: QueueId) {
     core.shared.stopped_parts.remove_queue(id);
     // A deletion may be repeated.
-    let Some(mut slot) = core.slots.remove(&id) else { return };
-    core.awaited_counts.note_change(id);
-    core.memory.queues.remove(id, &slot.queue);
-    core.totals.remove(&slot);
+    let Some(mut slot) = take_slot(core, id) else { return };
     if slot.queue.is_broken() {
         slot.queue = TrackedQueue::new(Queue::default());
     }
     slot.retain_counts(&core.shared.statistics, true);
     core.shared.statistics.count_churn(|churn| churn.queue_deleted += 1);
     clean_up_deleted(core, transfers, id, *slot);
+}
+
+/// Removes the durable queues from the shard, but not from the cold store. A checkpoint must have written their messages.
+pub(super) fn release_durable(core: &mut Core, transfers: &mut Transfers) {
+    let mut released = Vec::new();
+    for (id, slot) in core.slots.iter_mut().filter(|(_, slot)| slot.entry.durable) {
+        slot.queue.change(|queue| {
+            queue.record_high_water_marks();
+            let mut row = queue.row();
+            queue.append_tables(&mut row);
+            core.cold.batch().put_queue(id.0, &row);
+        });
+        slot.is_stored = false;
+        released.push(*id);
+    }
+    core.cold.send();
+    released.sort_unstable();
+    for id in released {
+        if let Some(slot) = take_slot(core, id) {
+            clean_up_deleted(core, transfers, id, *slot);
+        }
+    }
+}
+
+fn take_slot(core: &mut Core, id: QueueId) -> Option<Box<Slot>> {
+    let slot = core.slots.remove(&id)?;
+    core.awaited_counts.note_change(id);
+    core.memory.queues.remove(id, &slot.queue);
+    core.totals.remove(&slot);
+    Some(slot)
 }
 
 fn clean_up_deleted(core: &mut Core, transfers: &mut Transfers, id: QueueId, slot: Slot) {

@@ -106,6 +106,11 @@ impl Shard {
                 });
                 self.core.shared.statistics.count_churn(|churn| churn.queue_created += 1);
             }
+            ShardInput::ReleaseDurable(reply) => {
+                deletion::release_durable(&mut self.core, &mut self.transfers);
+                // The node may be stopping.
+                let _ = reply.send(());
+            }
             ShardInput::Reconfigure(entries) => {
                 self.reconfigurations.extend(entries.into_iter().map(Reconfiguration::Queue));
             }

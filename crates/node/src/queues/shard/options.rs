@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use warren_broker::arguments::QueueType;
-use warren_broker::ids::Home;
 use warren_broker::queue::{Options, Priorities};
 use warren_broker::topology::QueueEntry;
 
@@ -17,8 +16,8 @@ pub fn queue_options(entry: &QueueEntry) -> Options {
         role: entry.role,
         settings,
         durable: entry.survives_restart(),
-        replicated: matches!(entry.home, Home::Group(_)),
-        logs_high_water_marks: entry.is_replicated()
+        replicated: entry.is_replicated(),
+        logs_high_water_marks: (entry.is_replicated() || entry.asks_for_replicas())
             && entry.survives_restart()
             && !entry.settings.is_stream(),
         auto_delete: entry.auto_delete,
@@ -28,6 +27,5 @@ pub fn queue_options(entry: &QueueEntry) -> Options {
             _ => entry.settings.max_priority.map(Priorities::up_to),
         },
         paused: entry.paused,
-        migration: entry.migration_state(),
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use warren_broker::arguments::QueueType;
 use warren_broker::codec;
 use warren_broker::ids::QueueId;
 use warren_broker::maps::{Map, Set};
@@ -47,8 +46,6 @@ pub(super) struct Contribution {
     is_changed: [bool; Observer::COUNT],
     /// The [sums](QueueTotals::sums_mut) that were added. Most are 0, so they are encoded to a tenth of their size.
     sums: Box<[u8]>,
-    /// The type under which they were added. A migration can change the type in the queue's entry.
-    queue_type: QueueType,
 }
 
 impl RunningTotals {
@@ -119,7 +116,6 @@ impl RunningTotals {
     }
 
     fn add(&mut self, slot: &mut Slot, stats: &QueueStats) {
-        slot.contribution.queue_type = slot.entry.settings.queue_type;
         let (group, mut own) = (self.groups.entry(key_of(slot)).or_default(), QueueTotals::of(stats));
         let mut encoded = Vec::with_capacity(128);
         for (sum, number) in group.sums.sums_mut().zip(own.sums_mut()) {
@@ -187,5 +183,5 @@ impl RunningTotals {
 }
 
 fn key_of(slot: &Slot) -> (Arc<str>, usize) {
-    (Arc::clone(&slot.entry.vhost), type_index(slot.contribution.queue_type))
+    (Arc::clone(&slot.entry.vhost), type_index(slot.entry.settings.queue_type))
 }

@@ -123,7 +123,7 @@ pub enum ClusterCommand {
     /// Starts (`true`) or ends draining a node, by default this one.
     Drain { node: Option<String>, on: bool },
     /// Moves all replicas away from a node, then removes it.
-    Leave { node: String, force: bool },
+    Leave { node: String },
     /// Removes a node that is permanently lost.
     Forget { node: String },
     /// Lets this node continue alone after the others were lost for good.
@@ -138,7 +138,7 @@ impl ClusterCommand {
             Self::Rebalance => AdminRequest::Rebalance,
             Self::TransferLeadership { group, node } => AdminRequest::TransferLeadership { group, node },
             Self::Drain { node, on } => AdminRequest::Drain { node, on },
-            Self::Leave { node, force } => AdminRequest::Leave { node, force },
+            Self::Leave { node } => AdminRequest::Leave { node },
             Self::Forget { node } => AdminRequest::Forget { node },
             Self::ContinueAlone => AdminRequest::ContinueAlone,
             Self::FinalizeUpgrade => AdminRequest::FinalizeUpgrade,

@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use warren_broker::policy::{Policy, PolicyPreview, PolicyScope, PolicySpec};
 use warren_broker::topology::{Command, MatchedObject, Topology};
 use warren_broker::trace;
+use warren_node::base::cluster::placement::explain_replicas;
 use warren_platform::sync::lock;
 use warren_platform::time::thread_cpu_time;
 
@@ -146,7 +147,11 @@ impl Control {
             &Command::SetPolicy { vhost: vhost.to_owned(), scope, name: name.to_owned(), spec },
         )?;
         let (policies, objects) = self.shared.topology().policy_matches(vhost, scope);
-        Ok(PolicyPreview::new(policy, policies, objects))
+        let replicas =
+            self.shared.cluster.as_ref().and_then(|it| explain_replicas(&policy.definition, &it.members()));
+        let mut preview = PolicyPreview::new(policy, policies, objects);
+        preview.warnings.extend(replicas);
+        Ok(preview)
     }
 }
 

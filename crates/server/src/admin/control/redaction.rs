@@ -105,7 +105,6 @@ impl Control {
             | FindingKind::RedeliveryLoop
             | FindingKind::NoConsumers
             | FindingKind::GrowingBacklog
-            | FindingKind::SlowMigration
             | FindingKind::SequenceGap
             | FindingKind::DeadEnd
             | FindingKind::SlowReplica

@@ -165,7 +165,6 @@ kinds! {
     GrowingUnacked "growing_unacked" Warning 0,
     UnconsumedMessages "unconsumed_messages" Warning 25,
     IdleConsumers "idle_consumers" Warning 10,
-    SlowMigration "slow_migration" Warning 40,
     SequenceGap "sequence_gap" Warning 20,
     DeadEnd "dead_end" Warning 10,
     DrainedNode "drained_node" Warning 0,
@@ -191,11 +190,10 @@ impl Finding {
 }
 
 /// Returns what is wrong with the declared objects. This visits all of them, so the result is kept until one changes.
-fn examine_declarations(topology: &Topology, is_clustered: bool, budgets: &Budgets) -> Report {
+fn examine_declarations(topology: &Topology, budgets: &Budgets) -> Report {
     let mut report = Report::new(topology);
     routing::dead_ends(topology, budgets, &mut report);
-    queues::slow_migrations(topology, &mut report);
-    settings::examine_declarations(topology, is_clustered, budgets, &mut report);
+    settings::examine_declarations(topology, budgets, &mut report);
     budgets.report_exceeded(&mut report);
     report
 }
@@ -208,7 +206,7 @@ fn examine_survey(
     topology: &Topology,
     budgets: &Budgets,
 ) -> Vec<Finding> {
-    nodes::examine(survey, topology, &mut report);
+    nodes::examine(survey, &mut report);
     routing::examine(survey, topology, budgets, &mut report);
     failures::examine(survey, topology, budgets, &mut report);
     queues::examine(survey, topology, &mut report);

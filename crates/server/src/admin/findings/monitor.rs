@@ -162,7 +162,7 @@ impl Memory {
             let (current, budgets) = (Arc::downgrade(&topology), Budgets::new(&topology));
             let report = match declarations {
                 Some((examined, report)) if examined.ptr_eq(&current) => report,
-                _ => examine_declarations(&topology, shared.cluster.is_some(), &budgets),
+                _ => examine_declarations(&topology, &budgets),
             };
             (examine_survey(report.clone(), &survey, &topology, &budgets), (current, report))
         });

@@ -1,9 +1,7 @@
 //! Findings about nodes, their replicas and their certificates.
 
 use warren_broker::advised_command::AdvisedCommand;
-use warren_broker::ids::Home;
 use warren_broker::readable::{bytes, count, duration};
-use warren_broker::topology::Topology;
 use warren_cluster::manager::cluster_status::{ClusterStatus, NodeStatus};
 use warren_node::base::statistics::NodeStats;
 
@@ -25,7 +23,7 @@ fn advice(summary: &str, evidence: String, remedy: &str, command: AdvisedCommand
     }
 }
 
-pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
+pub(super) fn examine(survey: &Survey, report: &mut Report) {
     let own = &survey.node;
     alarms(own, report);
     if survey.rescued_files > 0 {
@@ -97,8 +95,7 @@ pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report)
                 )
             });
         }
-        let troubled =
-            cluster.nodes.iter().filter(|member| replica(cluster, member, topology, report)).count();
+        let troubled = cluster.nodes.iter().filter(|member| replica(cluster, member, report)).count();
         // Without a node to blame, the finding belongs to the same one in the lists of all nodes.
         if let Some(first) = cluster.nodes.first().filter(|_| troubled == 0 && !cluster.is_complete()) {
             report.add(FindingKind::MissingReplicas, node(&first.name), "", || {
@@ -183,26 +180,17 @@ fn alarms(own: &NodeStats, report: &mut Report) {
 }
 
 /// Reports a member that is down or slow, and returns whether it is.
-fn replica(cluster: &ClusterStatus, member: &NodeStatus, topology: &Topology, report: &mut Report) -> bool {
+fn replica(cluster: &ClusterStatus, member: &NodeStatus, report: &mut Report) -> bool {
     let replicas = cluster.groups.iter().flat_map(|group| &group.members).filter(|it| it.node == member.node);
     let behind: Vec<_> = replicas.clone().filter(|replica| !replica.is_in_sync).collect();
     if !member.is_up {
         report.add(FindingKind::NodeDown, node(&member.name), "", || {
-            let own_queues =
-                topology.named_queues().filter(|queue| queue.home == Home::Node(member.node)).count();
             let leaderless = cluster.groups.iter().filter(|group| !group.has_leader()).count() as u64;
-            let effect = match leaderless {
+            let evidence = match leaderless {
                 0 => format!("Its replicas are offline in {}.", count(replicas.count() as u64, "group")),
-                groups => format!(
-                    "There is no leader in {}, whose replicated queues are unavailable.",
-                    count(groups, "group")
-                ),
-            };
-            let evidence = match own_queues {
-                0 => effect,
-                _ => format!(
-                    "{effect} Queues that are unavailable because only this node has them: {own_queues}."
-                ),
+                groups => {
+                    format!("There is no leader in {}, whose queues are unavailable.", count(groups, "group"))
+                }
             };
             let has_majority = 2 * cluster.nodes.iter().filter(|it| it.is_up).count() > cluster.nodes.len();
             // `forget` needs a majority of the nodes, and of each group.

@@ -12,7 +12,7 @@ use warren_node::base::statistics::{FailureEntry, FailureObject, FailureReason, 
 
 use super::report::{Advice, Report, consumer_name, messages, queue};
 use super::survey::{BacklogSample, Survey, SurveyedQueue};
-use super::waiting::{MIGRATION_REMEDY, NO_CONSUMERS_REMEDY};
+use super::waiting::NO_CONSUMERS_REMEDY;
 use super::{FindingKind, ObjectType};
 
 /// A consumer is stuck if it has held a message for this time, and pauses this many times longer than is usual.
@@ -48,12 +48,6 @@ const REJECTED_PERCENT_FOR_WARNING: u64 = 80;
 const OVERRUN_LENGTH_MIN: u64 = 5;
 /// A forecast beyond this time says nothing.
 const FORECAST_MS_MAX: u64 = 30 * 24 * 3_600_000;
-
-pub(super) fn slow_migrations(topology: &Topology, report: &mut Report) {
-    for entry in topology.named_queues().filter(|entry| entry.awaits_older_messages()) {
-        report.add(FindingKind::SlowMigration, queue(entry), "", || slow_migration(entry));
-    }
-}
 
 pub(super) fn examine(survey: &Survey, topology: &Topology, report: &mut Report) {
     let shovel_sources = shovel_sources(topology);
@@ -417,21 +411,6 @@ fn redelivery_loop(survey: &Survey, surveyed: &SurveyedQueue, report: &mut Repor
         }
     });
     Some(())
-}
-
-fn slow_migration(entry: &QueueEntry) -> Advice {
-    Advice {
-        summary: "A policy has made the queue replicated, but some of its older messages have not been \
-                  migrated yet."
-            .to_owned(),
-        evidence:
-            "Until the migration is complete, the queue does not count those messages or deliver newer \
-             ones, and backups have to wait."
-                .to_owned(),
-        remedy: MIGRATION_REMEDY.to_owned(),
-        command: AdvisedCommand::ListChannelsByUnacked { vhost: &entry.vhost }.line(),
-        since_ms: None,
-    }
 }
 
 /// `surveyed` is missing if the queue is quiet.

@@ -33,12 +33,7 @@ fn take_steps(budgets: &Budgets, vhost: &str, arguments: &FieldTable) -> bool {
     !steps.is_exceeded() && steps.take(steps_to_examine(arguments))
 }
 
-pub(super) fn examine_declarations(
-    topology: &Topology,
-    is_clustered: bool,
-    budgets: &Budgets,
-    report: &mut Report,
-) {
+pub(super) fn examine_declarations(topology: &Topology, budgets: &Budgets, report: &mut Report) {
     let queues = topology
         .named_queues()
         .filter(|it| !it.arguments.inner().is_empty() || it.effective_policy.is_some());
@@ -47,16 +42,6 @@ pub(super) fn examine_declarations(
     for entry in queues.into_iter().filter(|entry| take_steps(budgets, &entry.vhost, &entry.arguments)) {
         for setting in entry.ineffective_settings() {
             ineffective(report, queue(entry), &setting, ALTER, QUEUES);
-        }
-        if let Some(reason) = entry.migration_obstacle().filter(|_| is_clustered) {
-            let setting = IneffectiveSetting { key: "ha-mode".to_owned(), reason };
-            ineffective(
-                report,
-                queue(entry),
-                &setting,
-                "Replace the queue, or exclude it from the policy.",
-                QUEUES,
-            );
         }
     }
     for vhost in topology.vhosts() {

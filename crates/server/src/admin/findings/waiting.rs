@@ -34,7 +34,7 @@ pub struct WaitingClient {
 }
 
 impl Waiting {
-    /// Returns `None` if the queue can deliver, or is empty and not being migrated.
+    /// Returns `None` if the queue can deliver, or is empty.
     #[must_use]
     pub fn of(queue: &QueueInfo) -> Option<Self> {
         let reason = match queue.state {
@@ -66,10 +66,6 @@ impl Waiting {
         })
     }
 }
-
-pub(super) const MIGRATION_REMEDY: &str = "Wait for the migration. If it makes no progress, a client holds \
-     unacknowledged messages from this queue, or the queue's previous node is down. Close that client's \
-     connection, or start that node.";
 
 pub(super) const NO_CONSUMERS_REMEDY: &str = "Start or restart the application that consumes from this \
      queue. If that application no longer exists, delete the queue.";
@@ -108,11 +104,6 @@ fn describe(reason: &WaitReason, queue: &QueueInfo) -> (String, &'static str) {
                 duration(*next_in_ms)
             ),
             "Wait, or end the delays in the message browser of the web UI.",
-        ),
-        WaitReason::Migration => (
-            "Older messages are still being migrated to this queue, because a policy has made it replicated."
-                .to_owned(),
-            MIGRATION_REMEDY,
         ),
         WaitReason::Handover => (
             "The partition has a new consumer, but the previous consumer still holds unacknowledged messages."

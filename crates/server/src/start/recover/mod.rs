@@ -21,6 +21,7 @@ use warren_storage::{
     ColdBatch, ColdStore, DirectoryLock, Entry, Log, LogOptions, LogWriter, StorageError, SyncPolicy,
 };
 
+use super::version_1::ConversionStep;
 use gaps::Gaps;
 use groups::GroupRecords;
 pub(crate) use groups::RecoveredGroup;
@@ -402,17 +403,21 @@ impl<'a> Replay<'a> {
         }
         let (topology, cluster_rows) = self.restore_topology(layout)?;
         if let Some(salvage) = self.salvage.as_ref().filter(|_| layout.groups > 0) {
-            let is_local = |queue: &Arc<QueueEntry>| queue.durable && queue.home == Home::Node(layout.node);
-            salvage.check_automatic(!self.queues.is_empty() || topology.all_queues().iter().any(is_local))?;
+            let has_own = topology.unreplicated_queues().iter().any(|queue| queue.node == layout.node);
+            salvage.check_automatic(!self.queues.is_empty() || has_own)?;
         }
         self.rows.clear();
         let groups = std::mem::take(&mut self.groups).finish(self.cold, &cluster_rows)?;
-        let is_replicated = |home| match home {
+        let is_released = ConversionStep::read(self.cold)? >= ConversionStep::Released;
+        let is_replicated = |entry: &QueueEntry| match entry.home {
             Home::Group(group) => groups.get(&group).is_some_and(|group| !group.stored.is_empty()),
-            Home::Node(_) => false,
+            Home::Node(_) => is_released && entry.durable,
         };
-        let queues = self.finish_queues(&topology, &is_replicated)?;
-        self.delete_orphans(&topology, layout.groups > 0)?;
+        let unreplicated = topology.unreplicated_queues().into_iter();
+        let predecessors: Vec<_> = unreplicated.filter(|it| it.is_predecessor).map(|it| it.entry).collect();
+        let entries = topology.all_queues().into_iter().chain(predecessors.iter().cloned());
+        let queues = self.finish_queues(entries, &is_replicated)?;
+        self.delete_orphans(&topology, &predecessors, layout.groups > 0)?;
         self.cold.write(std::mem::take(&mut self.batch))?;
         let with_entry = |(id, reason)| Some((Arc::clone(topology.queue_by_id(QueueId(id))?), reason));
         let broken_queues = self.panics.into_iter().filter_map(with_entry).collect();
@@ -433,16 +438,16 @@ impl<'a> Replay<'a> {
         })
     }
 
-    /// Finishes all queues, except those whose home satisfies `is_replicated`: these are loaded by their
+    /// Finishes all queues, except those that satisfy `is_replicated`: these are loaded by their
     /// group once it has started.
     fn finish_queues(
         &mut self,
-        topology: &Topology,
-        is_replicated: &dyn Fn(Home) -> bool,
+        entries: impl Iterator<Item = Arc<QueueEntry>>,
+        is_replicated: &dyn Fn(&QueueEntry) -> bool,
     ) -> Result<Vec<(Arc<QueueEntry>, Queue)>, StorageError> {
         let mut queues = Vec::new();
-        for entry in topology.all_queues() {
-            if is_replicated(entry.home) {
+        for entry in entries {
+            if is_replicated(&entry) {
                 self.salvage.iter_mut().for_each(|salvage| salvage.count_losses(&entry, None));
                 continue;
             }
@@ -483,8 +488,14 @@ impl<'a> Replay<'a> {
 
     /// Deletes data of queues that no longer exist: deleted queues, and transient ones of the last run. In a
     /// cluster, queues with higher IDs may have been declared on other nodes, so their data is kept.
-    fn delete_orphans(&mut self, topology: &Topology, is_cluster: bool) -> Result<(), StorageError> {
-        let may_exist = |id| is_cluster && id >= topology.next_queue_id();
+    fn delete_orphans(
+        &mut self,
+        topology: &Topology,
+        predecessors: &[Arc<QueueEntry>],
+        is_cluster: bool,
+    ) -> Result<(), StorageError> {
+        let predecessors: BTreeSet<_> = predecessors.iter().map(|entry| entry.id).collect();
+        let may_exist = |id| is_cluster && id >= topology.next_queue_id() || predecessors.contains(&id);
         let is_orphan = |id| topology.queue_by_id(QueueId(id)).is_none() && !may_exist(QueueId(id));
         // A durable queue that has spilled before its first checkpoint has no row. Queues that the replay has
         // spilled have chunks too.

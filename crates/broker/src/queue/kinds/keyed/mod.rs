@@ -175,11 +175,8 @@ impl KeyedDelivery {
         if core.options.paused {
             return;
         }
-        // The first lane has the messages of a predecessor, which are older than all others.
+        // If the queue has tenants, the first lane has the messages from before them.
         self.round.push_back(Turn::Lane(0));
-        if core.options.awaits_older_messages() {
-            return;
-        }
         let lanes = core.states.lanes();
         let used = |lanes_in_turn: Range<usize>| {
             lanes_in_turn.filter(|lane| lanes.get(*lane).alive() > 0).map(Turn::Lane)

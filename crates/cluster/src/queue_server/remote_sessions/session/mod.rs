@@ -443,7 +443,6 @@ impl RemoteSession {
                 | ClientInput::Dismiss(_)
                 | ClientInput::CommitArrived(_)
                 | ClientInput::Close(_)
-                | ClientInput::QueueMigrated(_)
                 | ClientInput::TakeOver(_)
                 | ClientInput::ClaimChanged
                 | ClientInput::Stopping => {}

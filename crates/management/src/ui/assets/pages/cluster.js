@@ -37,7 +37,7 @@ export function open(page) {
             const text = 'The node’s replicas will be moved to other nodes, and then the node will stop.';
             if (
                 await confirm(`Remove ${node.name} from the cluster?`, text, 'Remove', () =>
-                    post('cluster/leave', { node: node.name, force: false }),
+                    post('cluster/leave', { node: node.name }),
                 )
             )
                 page.reload();

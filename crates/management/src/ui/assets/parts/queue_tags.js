@@ -23,7 +23,7 @@ export function queueTags(queue) {
         'span',
         { class: 'tags' },
         type !== 'classic' && tag(type, 'accent'),
-        type === 'classic' && queue.members && tag('mirrored', 'accent'),
+        type === 'classic' && queue.members && tag('replicated', 'accent'),
         queue.durable === false && tag('transient', 'warn', 'Does not survive a restart'),
         queue.auto_delete && tag('auto-delete', '', 'Deleted when its last consumer unsubscribes'),
         queue.exclusive && tag('exclusive', '', 'Exclusive to one connection'),

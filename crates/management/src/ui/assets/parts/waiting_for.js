@@ -18,7 +18,6 @@ const REASONS = {
     rate: ['At its rate limit'],
     tenant_rate: ['Tenants at their rate limit'],
     handover: ['Partition handover'],
-    migration: ['Being migrated'],
     dead_letters: ['Dead letters pending', 'warn'],
     leader: ['No leader', 'bad'],
     node: ['Node is down', 'bad'],

@@ -17,7 +17,6 @@ use super::{Publisher, RoutedPublish, publish_request, publisher_id};
 use crate::base::commit::CommitRefusal;
 use crate::base::connections::replies::ReplyRoute;
 use crate::base::refused_publishes::RefusalReason;
-use crate::clients::connection::consumer_migration::retarget_publishes;
 use crate::clients::connection::context::{Context, channel_not_open};
 use crate::clients::connection::declare::unimplemented;
 use crate::clients::connection::pending_commit::PendingCommit;
@@ -154,7 +153,6 @@ impl Publisher {
             }
         });
         let (mut content, settled) = (content.unwrap_or_default(), channel.unacked.commit());
-        retarget_publishes(&context.shared.topology(), &mut content.publishes);
         let best_effort: Vec<_> = content.publishes.extract_if(.., |it| it.target.is_best_effort).collect();
         content.publishes.iter_mut().for_each(|publishes| publishes.batch.publisher = publisher_id(context));
         let served: Vec<_> = settled.iter().map(|settled| settled.source.consumer).collect();

@@ -101,7 +101,6 @@ fn unavailable(queue: &QueueEntry, reason: &str) -> BackupError {
     Unavailable(format!("cannot read {}: {reason}", name_of(queue)))
 }
 
-const MIGRATING: &str = "its messages are being migrated to a replicated queue";
 const NO_LEADER: &str = "its node or its leader does not respond";
 
 struct Attempt<'a> {
@@ -118,9 +117,6 @@ impl Attempt<'_> {
     async fn check_available(&self, queues: &[Arc<QueueEntry>]) -> Result<(), BackupError> {
         let mut homes = Vec::new();
         for queue in queues {
-            if queue.awaits_older_messages() {
-                return Err(unavailable(queue, MIGRATING));
-            }
             if !homes.contains(&queue.home) {
                 homes.push(queue.home);
                 let leader = find_leader(self.admin, queue).await.ok();
@@ -151,12 +147,6 @@ impl Attempt<'_> {
         let keeper = |queue: &QueueEntry| keepers.iter().find(|(home, _)| *home == queue.home).map(|it| it.1);
         let mut sources = Vec::new();
         for queue in selection.entries(&topology).map_err(Failed)? {
-            let older = topology.predecessor_of(&queue).and_then(|it| images.get(&(keeper(it)?, it.id)));
-            if queue.awaits_older_messages()
-                || older.is_some_and(|it| it.messages > 0 || it.unfinished.is_some())
-            {
-                return Err(unavailable(&queue, MIGRATING));
-            }
             let node = keeper(&queue).ok_or_else(|| unavailable(&queue, NO_LEADER))?;
             let Some(ImageSummary { messages, offsets, next_offset, unfinished, .. }) =
                 images.remove(&(node, queue.id))

@@ -262,7 +262,7 @@ fn excluded_queues(
     let topology = current_topology.snapshot();
     let mut excluded: BTreeSet<_> = topology.all_queues().iter().map(|queue| queue.id).collect();
     for queue in &selection.entries(&topology).map_err(Failed)? {
-        topology.predecessor_of(queue).into_iter().chain([queue]).for_each(|it| _ = excluded.remove(&it.id));
+        excluded.remove(&queue.id);
     }
     Ok(excluded)
 }

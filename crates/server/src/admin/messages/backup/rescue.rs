@@ -219,8 +219,7 @@ async fn read_part(queue: &QueueEntry, part: &Part) -> Vec<Bytes> {
 /// that the majority has deleted since.
 fn contents_of(shared: &Shared, sources: &[Source]) -> Contents {
     let topology = shared.topology();
-    // The old half of a migrated queue has no name of its own.
-    let named = sources.iter().map(|source| topology.successor_of(source.queue.id).unwrap_or(&source.queue));
+    let named = sources.iter().map(|source| &source.queue);
     let vhosts: BTreeSet<_> = named.clone().map(|queue| &*queue.vhost).collect();
     let definitions = json!({
         "vhosts": Vec::from_iter(vhosts.iter().map(|name| json!({"name": name}))),

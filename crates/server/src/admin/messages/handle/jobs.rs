@@ -59,9 +59,6 @@ impl Messages {
         limits: BacklogLimits,
     ) -> Result<Forecast, ControlError> {
         let entry = self.queue_for_messages(&queue.vhost, &queue.name)?;
-        if entry.awaits_older_messages() {
-            return Err(ControlError::Unavailable("the queue is being migrated".to_owned()));
-        }
         let name = QueueName {
             vhost: queue.vhost.to_string(),
             queue: queue.name.to_string(),

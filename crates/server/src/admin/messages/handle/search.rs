@@ -160,8 +160,6 @@ impl VhostSearchResult {
             "the search reached its time limit"
         } else if found.next.is_some() {
             "the result reached its size limit"
-        } else if queue.awaits_older_messages() {
-            "older messages are still being migrated to this queue"
         } else {
             return;
         };

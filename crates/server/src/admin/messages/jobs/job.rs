@@ -48,8 +48,6 @@ const RATE_STEPS_PER_SECOND: u64 = 20;
 pub(super) const CONFIRM_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 pub(super) const TARGET_FULL: &str = "a target queue is full or cannot be reached";
-const MIGRATED: &str = "a policy has migrated the queue during the job, which may have missed messages; start it again when \
-                        the migration is complete";
 
 /// Runs the job and records its result.
 pub(in crate::admin::messages) async fn run(
@@ -197,7 +195,6 @@ impl JobRun<'_> {
             }
             tokio::task::consume_budget().await;
         }
-        let refusal = refusal.or_else(|| self.check_migration().err());
         // A failure must not bring back the messages that a finished job has removed.
         let (job, shared) = (self.job, self.shared);
         tokio::select! {
@@ -213,16 +210,6 @@ impl JobRun<'_> {
         let Some(requester) = &self.spec.filter.requester else { return Ok(()) };
         let checked = Permissions::of(&requester.identity(), &self.shared.topology()).check_job(self.spec);
         checked.map_err(|error| Interruption::Failed(format!("the user has lost a permission: {error}")))
-    }
-
-    /// A migration keeps the messages in two queues, and a job sees only one. It must not claim to have handled all of them.
-    fn check_migration(&self) -> Result<(), Interruption> {
-        let began_early = self.queue.entry.awaits_older_messages();
-        let is_replaced = self.shared.topology().successor_of(self.queue.entry.id).is_some();
-        if self.remaining() > 0 && (began_early || is_replaced) {
-            return Err(Interruption::Failed(MIGRATED.to_owned()));
-        }
-        Ok(())
     }
 
     async fn process_page(
