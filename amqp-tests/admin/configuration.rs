@@ -126,6 +126,18 @@ fn listeners_can_have_host_names() {
     assert!(error.contains("line 2: management.bind") && error.contains("a known host name"), "{error}");
 }
 
+#[test]
+fn no_setting_turns_replication_off() {
+    let config = |replicas: u8| format!("[cluster]\nreplicas = {replicas}\n");
+    for replicas in [1, 2] {
+        let error = check_error(&config(replicas), &[]);
+        assert!(error.contains("cluster.replicas") && error.contains("0, or in the range 3 to 9"), "{error}");
+    }
+    for replicas in [0, 3] {
+        assert!(shown(&config(replicas), &[]).contains(&format!("\nreplicas = {replicas}\n")));
+    }
+}
+
 fn schema() -> serde_json::Value {
     crate::support::program::run(&[], &["config", "schema"], "").json()
 }

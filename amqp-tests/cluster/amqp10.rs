@@ -20,7 +20,7 @@ fn a_stored_call_is_delivered_only_after_its_sync() {
     let [mut client, mut server] = [0, 0].map(|index| Peer::open(&nodes.addresses()[index]));
     client.attach(&sender(0, "calls"));
     server.subscribe(&receiver(0, "calls"));
-    std::fs::write(flag(&nodes, 0), "").expect("a file");
+    (0..3).for_each(|index| std::fs::write(flag(&nodes, index), "").expect("a file"));
     let (started, properties) = (Instant::now(), composite(PROPERTIES, []).with(4, text("/queues/replies")));
     client.transfer(0, &encode_all(&[composite(HEADER, [Bool(true)]), properties]));
     server.accept();

@@ -225,26 +225,25 @@ async fn take_all(
     deliveries
 }
 
-// behaviours 167, 169
+// behaviours 167, 169, 172
 #[test]
 fn the_channel_prefetch_applies_to_queues_on_other_nodes() {
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let addresses = nodes.addresses();
-    Runtime::new().expect("a runtime").block_on(async {
+    let check = async |index: usize, durable: bool, kind: &str| {
         let (_publisher_connection, publisher) = declarations::open(&addresses[0]).await;
         let (_consumer_connection, channel) = declarations::open(&addresses[1]).await;
-        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-        publisher
-            .queue_declare(queue(0).as_str().into(), durable, FieldTable::default())
-            .await
-            .expect("a queue");
+        let options = QueueDeclareOptions { durable, ..QueueDeclareOptions::default() };
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        publisher.queue_declare(queue(index).as_str().into(), options, arguments).await.expect("a queue");
         for number in 0..20 {
-            publish(&publisher, 0, &number.to_string()).await;
+            publish(&publisher, index, &number.to_string()).await;
         }
         set_shared_prefetch(&channel, 5).await;
-        let one = consume(&channel, 0, "one", false).await.expect("a consumer");
-        let other = consume(&channel, 0, "other", false).await.expect("a consumer");
+        let one = consume(&channel, index, "one", false).await.expect("a consumer");
+        let other = consume(&channel, index, "other", false).await.expect("a consumer");
         let mut both = stream::select(one, other);
         let deliveries = take_all(&mut both, 5).await;
         set_shared_prefetch(&channel, 8).await;
@@ -255,7 +254,13 @@ fn the_channel_prefetch_applies_to_queues_on_other_nodes() {
         take_all(&mut both, 2).await;
         channel.close(200, "done".into()).await.expect("it closes");
         let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let left = publisher.queue_declare(queue(0).as_str().into(), passive, FieldTable::default()).await;
+        let left =
+            publisher.queue_declare(queue(index).as_str().into(), passive, FieldTable::default()).await;
         assert_eq!(left.expect("a delivery").message_count(), 18, "all other messages were requeued");
+    };
+    Runtime::new().expect("a runtime").block_on(async {
+        check(0, false, "classic").await;
+        check(1, true, "classic").await;
+        check(2, true, "quorum").await;
     });
 }

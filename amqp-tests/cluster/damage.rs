@@ -23,7 +23,8 @@ use crate::support::bad_sector::BadSectors;
 
 const BACKLOG: &str = "backlog";
 const TRAFFIC: &str = "traffic";
-const LOCAL: &str = "local";
+/// The only classic queue.
+const INVOICES: &str = "invoices";
 const STARTED: &str = "the web UI is at";
 const REPAIRED: &str = "the damaged replica is repaired";
 
@@ -49,7 +50,7 @@ fn backlog() -> Vec<Vec<u8>> {
 fn publish(nodes: &Nodes, index: usize, queue: &str, bodies: &[Vec<u8>]) {
     Runtime::new().expect("a runtime").block_on(async {
         let (_connection, channel) = declarations::open(&nodes.addresses()[index]).await;
-        if queue == LOCAL {
+        if queue == INVOICES {
             let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
             channel.queue_declare(queue.into(), options, FieldTable::default()).await.expect("a queue");
         } else {
@@ -263,18 +264,18 @@ fn damage_in_each_kind_of_file_is_repaired_under_load() {
 }
 
 #[test]
-fn a_lost_declaration_and_a_lost_entry_come_from_the_others_and_cost_no_local_message() {
+fn a_lost_declaration_and_a_lost_entry_come_from_the_others() {
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let bodies: Vec<_> = (0..20).map(|number| body(number, 100)).collect();
     publish(&nodes, 0, BACKLOG, &bodies[..10]);
-    publish(&nodes, 0, LOCAL, &bodies[10..]);
+    publish(&nodes, 0, INVOICES, &bodies[10..]);
     nodes.await_healthy();
     nodes.stop(0);
     let log = files(&nodes.data_dir(0).join("log"), ".log");
     // The messages contain the queue's name too, shortly before their bodies.
     let (_, first_message) = places(&log, &mark(10)).remove(0);
-    let mut declarations = places(&log, LOCAL);
+    let mut declarations = places(&log, INVOICES);
     declarations.retain(|(_, offset)| offset + 60 < first_message);
     for found in [declarations, places(&log, &mark(5))] {
         assert!(!found.is_empty(), "the text is not in the log");
@@ -286,14 +287,13 @@ fn a_lost_declaration_and_a_lost_entry_come_from_the_others_and_cost_no_local_me
     await_repairs(&nodes, 0, 2);
     nodes.await_healthy();
     lead(&nodes, 0);
-    assert!([read(&nodes, 0, BACKLOG, 10), read(&nodes, 0, LOCAL, 10)].concat() == bodies);
+    assert!([read(&nodes, 0, BACKLOG, 10), read(&nodes, 0, INVOICES, 10)].concat() == bodies);
 }
 
 #[test]
 fn a_damaged_message_without_a_replica_needs_an_operator() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    publish(&nodes, 0, LOCAL, &[body(0, 100)]);
+    let mut nodes = Nodes::healthy(1);
+    publish(&nodes, 0, INVOICES, &[body(0, 100)]);
     nodes.stop(0);
     let (path, offset) = places(&files(&nodes.data_dir(0).join("log"), ".log"), &mark(0)).remove(0);
     flip(&path, offset);
@@ -307,9 +307,8 @@ fn a_damaged_message_without_a_replica_needs_an_operator() {
 
 #[test]
 fn a_start_that_is_refused_after_a_rebuild_of_the_store_is_refused_again() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    publish(&nodes, 0, LOCAL, &backlog());
+    let mut nodes = Nodes::healthy(1);
+    publish(&nodes, 0, INVOICES, &backlog());
     nodes.stop(0);
     let cold = nodes.data_dir(0).join("cold");
     flip(&cold.join("CURRENT"), 9);

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::http_api::{HttpApi, eventually};
 use super::load::open;
 use super::metrics::sum;
+use super::minority::PartialOutage;
 use super::nodes::Nodes;
 use crate::support::waiting::{acked, confirming};
 
@@ -95,35 +96,34 @@ fn source() -> [(&'static str, AMQPValue); 3] {
 }
 
 #[test]
-fn dead_letters_for_a_dead_node_hold_up_no_others_and_arrive_after_its_restart() {
+fn dead_letters_for_a_queue_without_a_majority_hold_up_no_others_and_arrive_later() {
     // Together they exceed the buffer for another node.
     const AWAY: u32 = 50;
-    let mut nodes = Nodes::healthy(3);
-    nodes.connect(2).channel(1).queue_declare("away").durable().ok();
-    let conn = nodes.connect(0);
+    let mut outage = PartialOutage::prepare(&Vec::new());
+    outage.begin();
+    let (away, healthy) = (outage.lost, outage.kept);
+    let conn = outage.nodes.connect(outage.survivor);
     let ch = confirming(&conn, 1);
-    ch.queue_declare("healthy").durable().ok();
     ch.queue_declare("delay").durable().arg("x-message-ttl", 100).arg("x-dead-letter-exchange", "").ok();
     ch.queue_bind("delay", "amq.fanout", "").ok();
-    nodes.kill(2);
     for number in 0..AWAY {
-        acked(ch, ch.publish("amq.fanout", "away", number.to_string() + &" ".repeat(BODY_BYTES)));
+        acked(ch, ch.publish("amq.fanout", away, number.to_string() + &" ".repeat(BODY_BYTES)));
     }
-    acked(ch, ch.publish("amq.fanout", "healthy", "on time"));
-    assert_eq!(ch.pull_soon("healthy").text(), "on time");
-    let api = HttpApi::at(&nodes.management()[0]);
+    acked(ch, ch.publish("amq.fanout", healthy, "on time"));
+    assert_eq!(ch.pull_soon(healthy).text(), "on time");
+    let api = HttpApi::at(&outage.nodes.management()[outage.survivor]);
     eventually("the finding", || {
-        let findings = api.request("GET", "/findings", &json!(null)).1.to_string();
-        findings.contains("holding 50 messages for queue 'away'").then_some(())
+        let findings = api.get("/findings").1.to_string();
+        findings.contains(&format!("holding 50 messages for queue '{away}'")).then_some(())
     });
-    let away = api.request("GET", "/queues/%2F/away", &json!(null)).1;
-    assert_eq!((&away["state"], away.get("messages")), (&json!("down"), None));
-    nodes.start_node(2);
-    nodes.await_healthy();
+    let row = || api.get(&format!("/queues/%2F/{away}")).1;
+    assert_eq!(row().get("messages"), None, "an unavailable queue must not look empty");
+    outage.end();
+    eventually("the first dead letter", || row()["messages"].as_u64().filter(|count| *count > 0));
     // The returning node gets leaders back. If the waiting messages are in such a group, some can arrive twice.
     let mut arrived = BTreeSet::new();
     while arrived.len() < AWAY as usize {
-        let got = ch.pull_soon("away");
+        let got = ch.pull_soon(away);
         assert!(arrived.insert(got.text()) || got.redelivered, "a repetition must be marked");
     }
 }

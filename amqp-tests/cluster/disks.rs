@@ -321,17 +321,6 @@ fn small_dead_letters_for_many_queues_wait_for_room() {
 }
 
 #[test]
-fn a_migration_waits_for_room() {
-    let Some(disk) = SmallDisk::new() else { return };
-    let mut nodes = Nodes::on_disk(3, 1, disk.path(), 60 << 20);
-    nodes.await_healthy();
-    fill_queue(&nodes, &json!({}), 420, 500_000);
-    overfill_second_disk(&mut nodes, &disk, &json!({"ha-mode": "all"}));
-    eventually("the migration", || nodes.log_of(0).contains("queue migrated").then_some(()));
-    await_messages(&nodes, "long", 420);
-}
-
-#[test]
 fn a_new_replica_that_does_not_fit_causes_no_alarm_and_is_sent_later() {
     let Some(disk) = SmallDisk::new() else { return };
     let mut nodes = Nodes::on_disk(3, 2, disk.path(), 20 << 20);

@@ -124,13 +124,7 @@ fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_ou
     // The first node may be killed before it records that a lost message is committed. The group's leader can then replace
     // that message, which is saved in a file of its own. With an older message, each replica still has something to rescue.
     fill(&connect(&nodes, 0), "old");
-    let lost = |conn: &Conn| {
-        fill(conn, "lost");
-        conn.channel(1).queue_declare("local").durable().ok();
-        store(conn, "local", "local");
-    };
-    reset_volume(&mut nodes, lost, |conn| fill(conn, "new"));
-    nodes.await_log(0, "node-entry-");
+    reset_volume(&mut nodes, |conn| fill(conn, "lost"), |conn| fill(conn, "new"));
     for group in 1..=4 {
         nodes.await_log(0, &format!("group-{group}-term"));
         // The leader learns of the divergence with the next heartbeat.
@@ -152,7 +146,7 @@ fn a_node_whose_queues_the_majority_has_lost_saves_all_its_messages_and_stays_ou
     let conn = connect(&nodes, 1);
     let ch = conn.channel(1);
     // A message can be both in the replaced entries of a group and in its rescued replica.
-    for queue in ["old", "lost", "new"].into_iter().flat_map(queues).chain(["local".to_owned()]) {
+    for queue in ["old", "lost", "new"].into_iter().flat_map(queues) {
         assert_eq!(BTreeSet::from_iter(ch.pull_all(&queue)), BTreeSet::from([queue]));
     }
 }

@@ -1,7 +1,5 @@
 //! Nodes that create, join and return to a cluster.
 
-use lapin::options::QueueDeclareOptions;
-use lapin::types::FieldTable;
 use tokio::runtime::Runtime;
 
 use super::declarations::{declare, is_confirmed, open};
@@ -21,37 +19,6 @@ fn one_cluster_is_created_whatever_the_order_of_the_seeds() {
     Load::on(&mut nodes).finish();
     let created = (0..3).filter(|index| nodes.log_of(*index).contains("created a cluster")).count();
     assert_eq!(created, 1);
-}
-
-#[test]
-fn a_node_without_its_disk_does_not_give_up_the_queues_on_it() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    let address = nodes.addresses()[2].clone();
-    let runtime = Runtime::new().expect("a runtime");
-    let publish = async || {
-        let (_connection, channel) = open(&address).await;
-        let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-        let queue = channel.queue_declare("invoices".into(), options, FieldTable::default()).await;
-        assert!(is_confirmed(&channel, "invoices").await);
-        queue.expect("a queue").message_count()
-    };
-    assert_eq!(runtime.block_on(publish()), 0);
-    nodes.stop(2);
-    nodes.unmount(2);
-    nodes.start_node(2);
-    assert!(!nodes.await_end(2).success(), "the node must end with an error");
-    assert!(nodes.log_of(2).contains("mount it and start the node again"));
-    nodes.restore_copy(2);
-    nodes.start_node(2);
-    assert_eq!(runtime.block_on(publish()), 1);
-    // If the disk is lost, an operator decides that the queue is deleted.
-    nodes.stop(2);
-    nodes.wipe(2);
-    nodes.forget(2);
-    nodes.start_node(2);
-    assert_eq!(runtime.block_on(publish()), 0);
-    nodes.await_healthy();
 }
 
 /// Publishes to a replicated queue. Returns the number of earlier messages.

@@ -252,7 +252,11 @@ fn a_message_is_found_in_every_state_through_every_node() {
     send("PUT", "/permissions/%2F/ann", json!({"configure": "", "write": "", "read": "^ready$"}));
     let ann = HttpApi::at(&nodes.management()[1]).as_user("ann", "secret");
     assert_eq!(search(&ann, "message_id", "wanted"), (json!([expected[2]]), "[]".to_owned()));
-    nodes.kill(0);
+    [0, 2].into_iter().for_each(|index| nodes.kill(index));
+    let survivor = HttpApi::at(&nodes.management()[1]);
+    eventually("the loss of the majority", || {
+        (survivor.get("/queues/%2F/ready").1["state"] == "minority").then_some(())
+    });
     let (places, incomplete) = search(&ann, "message_id", "wanted");
     assert!(places == json!([]) && incomplete.contains("\"ready\""), "{places} {incomplete}");
 }

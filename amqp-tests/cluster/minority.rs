@@ -1,4 +1,4 @@
-//! Nodes without a majority.
+//! Nodes and groups without a majority.
 
 use std::time::Duration;
 
@@ -13,12 +13,69 @@ use super::http_api::{HttpApi, eventually};
 use super::nodes::Nodes;
 use super::program;
 use crate::support::waiting::{acked, confirming};
-use crate::support::wire::Encoder;
+use crate::support::wire::{Encoder, Table};
 
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const BLOCKED: (u16, u16) = (10, 60);
 const UNBLOCKED: (u16, u16) = (10, 61);
+const THREE_REPLICAS: [(&str, &str); 2] =
+    [("WARREN_CLUSTER__REPLICAS", "3"), ("WARREN_CLUSTER__LEADER_TIMEOUT_MS", "1000")];
+
+/// Five nodes with three replicas of each group. The loss of two of them stops some groups, but not the metadata.
+pub(super) struct PartialOutage {
+    pub(super) nodes: Nodes,
+    /// A durable queue that stops during the outage.
+    pub(super) lost: &'static str,
+    /// A durable queue that keeps its majority.
+    pub(super) kept: &'static str,
+    /// A node that stays up.
+    pub(super) survivor: usize,
+    victims: [usize; 2],
+}
+
+impl PartialOutage {
+    /// Starts the nodes, and declares the queues with these arguments.
+    pub(super) fn prepare(arguments: &Table) -> Self {
+        let mut nodes = Nodes::not_started(5);
+        (0..5).for_each(|index| nodes.start_program(index, &program(), &THREE_REPLICAS));
+        nodes.await_healthy();
+        let (conn, api) = (nodes.connect(0), HttpApi::at(&nodes.management()[0]));
+        let ch = conn.channel(1);
+        let one_in_each_group = ["a", "b", "c", "d"].map(|queue| {
+            ch.queue_declare(queue).durable().args(arguments.clone()).ok();
+            let members: Vec<_> = eventually("three replicas", || {
+                let names = api.get(&format!("/queues/%2F/{queue}")).1["members"].to_string();
+                let members = (0..5).filter(|index| names.contains(&format!("node{}", index + 1)));
+                Some(Vec::from_iter(members)).filter(|members| members.len() == 3)
+            });
+            (queue, members)
+        });
+        let (lost, members) = &one_in_each_group[0];
+        let (kept, others) = one_in_each_group.iter().find(|(_, it)| it != members).expect("other members");
+        // The other group has at most two of the three members, and loses at most one of them.
+        let mut members = members.clone();
+        members.sort_by_key(|index| others.contains(index));
+        Self { nodes, lost, kept, survivor: members[2], victims: [members[0], members[1]] }
+    }
+
+    /// Kills two nodes, and waits until the survivor knows that [`Self::lost`] has no leader.
+    pub(super) fn begin(&mut self) {
+        self.victims.into_iter().for_each(|index| self.nodes.kill(index));
+        let api = HttpApi::at(&self.nodes.management()[self.survivor]);
+        let state = |queue: &str| api.get(&format!("/queues/%2F/{queue}")).1["state"].clone();
+        eventually("the outage", || {
+            (state(self.lost) == "minority" && state(self.kept) == "running").then_some(())
+        });
+        // This waits for the election of the metadata group, if there is one.
+        self.nodes.connect(self.survivor).channel(1).queue_declare("after").ok();
+    }
+
+    /// Starts one of the killed nodes, which gives each group a majority.
+    pub(super) fn end(&mut self) {
+        self.nodes.start_program(self.victims[0], &program(), &THREE_REPLICAS);
+    }
+}
 
 #[test]
 fn a_minority_blocks_publishers_until_it_has_a_majority() {
@@ -77,36 +134,28 @@ fn a_minority_blocks_publishers_until_it_has_a_majority() {
 }
 
 #[test]
-fn a_group_without_a_majority_blocks_only_its_own_publishers() {
-    let mut nodes = Nodes::not_started(5);
-    let settings = [("WARREN_CLUSTER__REPLICAS", "3"), ("WARREN_CLUSTER__LEADER_TIMEOUT_MS", "1000")];
-    (0..5).for_each(|index| nodes.start_program(index, &program(), &settings));
-    nodes.await_healthy();
-    let setup = nodes.connect(0);
-    setup.channel(1).queue_declare("lost").durable().arg("x-queue-type", "quorum").ok();
-    let members = HttpApi::at(&nodes.management()[0]).get("/queues/%2F/lost").1["members"].to_string();
-    // The metadata keeps its majority with three of five nodes.
-    let (mut killed, others): (Vec<_>, Vec<_>) =
-        (0..5).partition(|at| members.contains(&format!("node{}", at + 1)));
-    killed.truncate(2);
-    let conns: Vec<_> = (0..3).map(|_| nodes.connect(others[0])).collect();
+fn a_group_without_a_majority_blocks_only_its_own_publishers_and_gets_no_new_queues() {
+    let mut outage = PartialOutage::prepare(&Table::new());
+    let conns: Vec<_> = (0..3).map(|_| outage.nodes.connect(outage.survivor)).collect();
     let [first, late, bystander] = [0, 1, 2].map(|at| confirming(&conns[at], 1));
-    bystander.queue_declare("local").durable().ok();
-    killed.iter().for_each(|index| nodes.kill(*index));
-    // This waits for the election of the metadata group, if there is one.
-    bystander.queue_declare("after").ok();
+    outage.begin();
     for (ch, conn) in [(first, &conns[0]), (late, &conns[1])] {
-        ch.put("lost", "waits");
+        ch.put(outage.lost, "waits");
         assert!(conn.next_within(0, TIMEOUT).method().is(BLOCKED).short().contains("no majority"));
-        acked(bystander, bystander.publish("", "local", "passes").persistent());
+        acked(bystander, bystander.publish("", outage.kept, "passes").persistent());
+    }
+    // By load alone, each of the four groups would get two of these queues.
+    for queue in (0..8).map(|number| format!("new {number}")) {
+        bystander.queue_declare(&queue).durable().ok();
+        acked(bystander, bystander.publish("", &queue, "passes").persistent());
     }
     // The node routes a publish before it reads the body, so waiting clients do not fill its memory.
-    let unread = nodes.connect(others[0]);
+    let unread = outage.nodes.connect(outage.survivor);
     unread.channel(1);
-    unread.send(1, Encoder::method(60, 40).u16(0).short("").short("lost").u8(0));
+    unread.send(1, Encoder::method(60, 40).u16(0).short("").short(outage.lost).u8(0));
     unread.frame(2, 1, &[[0, 60, 0, 0].as_slice(), &200_000_u64.to_be_bytes(), &[0, 0]].concat());
     unread.next_within(0, TIMEOUT).method().is(BLOCKED);
-    nodes.start_program(killed[0], &program(), &settings);
+    outage.end();
     for (ch, conn) in [(first, &conns[0]), (late, &conns[1])] {
         conn.next_within(0, TIMEOUT).method().is(UNBLOCKED);
         assert!(ch.confirm().acked);

@@ -1,11 +1,9 @@
 //! Queues under a policy with `ha-mode`, also those that are not durable, as pika and oslo.messaging declare them.
 
-use std::time::{Duration, Instant};
-
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::nodes::Nodes;
-use crate::support::waiting::{acked, confirming};
+use crate::support::waiting::{acked, all_acked, confirming};
 use crate::support::wire::HttpApi;
 
 fn set_policy(nodes: &Nodes) {
@@ -14,39 +12,76 @@ fn set_policy(nodes: &Nodes) {
 }
 
 #[test]
-fn transient_queues_keep_messages_and_bindings_without_their_node() {
-    let mut nodes = Nodes::on_loopback(3);
-    nodes.await_healthy();
-    let conn = nodes.connect(2);
+fn a_transient_queue_is_mirrored_only_if_it_is_declared_under_the_policy() {
+    let mut nodes = Nodes::healthy(3);
+    let (conn, api) = (nodes.connect(2), HttpApi::at(&nodes.management()[0]));
     let ch = confirming(&conn, 1);
     ch.exchange_declare("calls", "fanout").ok();
     let add_queue_and_publish = |queue: &str, body: &str| {
         ch.queue_declare(queue).ok();
         ch.queue_bind(queue, "calls", "").ok();
-        ch.publish("calls", "", body).send();
-        assert!(ch.confirm().acked);
+        acked(ch, ch.publish("calls", "", body));
     };
     add_queue_and_publish("old", "1");
     set_policy(&nodes);
-    nodes.await_log(2, "queue migrated to a replicated type");
     add_queue_and_publish("new", "2");
+    let problem = "'ha-mode' has no effect. The queue is not durable, and was declared before the policy applied. \
+                   Delete it, and declare it again.";
+    api.await_queue("old", json!({"messages": 2, "members": null, "policy_problem": problem}));
     nodes.kill(2);
     nodes.start_node(2);
     nodes.await_healthy();
 
     let conn = nodes.connect(0);
     let ch = confirming(&conn, 1);
-    ch.publish("calls", "", "3").send();
-    assert!(ch.confirm().acked);
-    for (queue, expected) in [("old", "123"), ("new", "23")] {
-        ch.queue_declare(queue).ok();
-        assert_eq!(ch.pull_all(queue).concat(), expected, "{queue}");
-        let fields = json!({"durable": false, "policy_problem": null});
-        HttpApi::at(&nodes.management()[0]).await_queue(queue, fields);
-    }
+    conn.channel(2).await_gone("old");
+    acked(ch, ch.publish("calls", "", "3"));
+    ch.queue_declare("new").ok();
+    assert_eq!(ch.pull_all("new"), ["2", "3"]);
+    api.await_queue("new", json!({"durable": false, "policy_problem": null}));
     ch.queue_declare("own").exclusive().ok();
     let problem = "'ha-mode' has no effect. Exclusive queues are never replicated.";
-    HttpApi::at(&nodes.management()[0]).await_queue("own", json!({"policy_problem": problem}));
+    api.await_queue("own", json!({"policy_problem": problem}));
+}
+
+#[test]
+fn a_policy_says_what_it_will_do_and_leaves_existing_messages_where_they_are() {
+    const MESSAGES: u32 = 1000;
+    let nodes = Nodes::healthy(3);
+    let (conn, api) = (nodes.connect(2), HttpApi::at(&nodes.management()[0]));
+    let ch = conn.channel(1);
+    ch.queue_declare("durable").durable().ok();
+    ch.queue_declare("transient").ok();
+    let warnings = |pattern: &str, definition: Value| {
+        let policy = json!({"pattern": pattern, "definition": definition, "apply-to": "queues"});
+        api.put("/policies/%2F/mirror?dry_run=true", &policy).1["warnings"].clone()
+    };
+    let too_late = "For 1 queue (transient), ha-mode has no effect, because a queue that is not durable is mirrored \
+                    only if the policy exists at its declaration. Delete these queues, and declare them again.";
+    assert_eq!(warnings("", json!({"ha-mode": "all"})), json!([too_late]));
+    let exactly = |replicas: u8| warnings("^durable$", json!({"ha-mode": "exactly", "ha-params": replicas}));
+    let too_few =
+        "The queues get 3 replicas instead of 2, because a policy cannot lower the cluster's number.";
+    assert_eq!([exactly(2), exactly(3)], [json!([too_few]), json!([])]);
+    let no_choice = "The nodes in ha-params have no effect: the queues get 3 replicas, on nodes that the cluster chooses.";
+    assert_eq!(
+        warnings("^durable$", json!({"ha-mode": "nodes", "ha-params": ["node1"]})),
+        json!([no_choice])
+    );
+
+    let queues = ["durable", "transient"];
+    for queue in queues {
+        all_acked(&conn, 0..MESSAGES as usize, |ch, body| ch.publish("", queue, body).persistent());
+    }
+    set_policy(&nodes);
+    let conn = nodes.connect(1);
+    let ch = confirming(&conn, 1);
+    for queue in queues {
+        assert_eq!(ch.counts(queue).0, MESSAGES, "{queue}");
+        assert_eq!(ch.queue_purge(queue).ok().count(), MESSAGES, "{queue}");
+        acked(ch, ch.publish("", queue, "after the purge"));
+        assert_eq!(ch.pull_all(queue), ["after the purge"], "{queue}");
+    }
 }
 
 #[test]
@@ -73,40 +108,4 @@ fn an_auto_delete_queue_waits_for_the_consumer_of_a_node_that_ends() {
     }
     consume_through(&nodes, 1).abort();
     ch.await_gone("replies");
-}
-
-#[test]
-fn delays_are_on_time_and_unmarked_when_a_node_is_lost() {
-    const TTL: Duration = Duration::from_secs(6);
-    let mut nodes = Nodes::healthy(3);
-    super::waiting_messages::await_balanced_leaders(&nodes);
-    set_policy(&nodes);
-    let conn = nodes.connect(0);
-    let ch = conn.channel(1);
-    for (queue, next) in [("first", "second"), ("second", "due")] {
-        let declare =
-            ch.queue_declare(queue).durable().arg("x-message-ttl", i32::try_from(TTL.as_millis()).unwrap());
-        declare.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", next).ok();
-    }
-    ch.queue_declare("due").durable().ok();
-    let (_, first) = HttpApi::at(&nodes.management()[0]).get("/queues/%2F/first");
-    assert_eq!(
-        [&first["members"], &first["in_sync"]].map(|nodes| nodes.as_array().map(Vec::len)),
-        [Some(3); 2]
-    );
-    let leader = first["leader"].as_str().and_then(|name| name.strip_prefix("node")?.parse::<usize>().ok());
-    let leader = leader.expect("the name of a node") - 1;
-
-    let conn = nodes.connect((leader + 1) % 3);
-    let ch = confirming(&conn, 1);
-    let sent = Instant::now();
-    acked(ch, ch.publish("", "first", "order"));
-    let confirmed = Instant::now();
-    std::thread::sleep(TTL / 2);
-    nodes.kill(leader);
-    std::thread::sleep(TTL);
-    let order = ch.pull_soon("due");
-    assert!(sent.elapsed() >= 2 * TTL, "early, after {:?}", sent.elapsed());
-    assert!(confirmed.elapsed() < 2 * TTL + Duration::from_secs(2), "late, after {:?}", confirmed.elapsed());
-    assert!(!order.redelivered);
 }

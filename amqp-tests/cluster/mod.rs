@@ -13,10 +13,10 @@
 //! - `partitions`: cut and slow connections. Skipped if network namespaces are not available
 //! - `panics`: planted bugs in declarations, queues and groups
 //! - `upgrades`: nodes of different releases; `conversion`: data of the first release
-//! - `minority`: nodes without a majority; `service`: nodes that send their clients away
+//! - `minority`: nodes and groups without a majority; `service`: nodes that send their clients away
 //! - `passing_states`: requests just after a crash, and to a node that is behind
 //! - `declarations`: queues declared on one node and used on another
-//! - `queue_migration`: existing queues that a policy replicates; `mirroring`: transient and auto-delete ones
+//! - `replication`: durable queues, which need no policy; `mirroring`: transient ones under a policy with `ha-mode`
 //! - `consumers`, `dead_letters`, `large_messages`, `reply_to`, `returns`, `shovels`: these features across nodes
 //! - `streams`: consumers of streams when the leader fails
 //! - `waiting_messages`: named delayed messages and transactional messages
@@ -52,8 +52,8 @@ mod partitions;
 mod passing_states;
 mod permissions;
 mod placement;
-mod queue_migration;
 mod rabbitmq_tools;
+mod replication;
 mod reply_to;
 mod returns;
 mod service;

@@ -132,8 +132,6 @@ impl Nodes {
         let _ = writeln!(text, "[security]\nloopback_users = []");
         let _ = writeln!(text, "[cluster]\nname = \"node{}\"\nbind = \"{host}:{PEER_PORT}\"", index + 1);
         let _ = writeln!(text, "seeds = [{seeds}]\nsecret = \"known to this test alone\"\ngroups = 4");
-        // All nodes have all queues, so any majority can serve them.
-        let _ = writeln!(text, "replicas = {}", self.nodes.len());
         text
     }
 
@@ -283,13 +281,6 @@ impl Nodes {
         self.signal(index, "STOP");
         shell("cp -a \"$1\" \"$2\"", &[&self.file(index, "data"), &self.file(index, "copy")]);
         self.signal(index, "CONT");
-    }
-
-    /// Replaces the data of a stopped node by an empty directory, as if its disk was not mounted.
-    /// [`Self::restore_copy`] mounts it again.
-    pub(super) fn unmount(&self, index: usize) {
-        std::fs::rename(self.file(index, "data"), self.file(index, "copy")).expect("the directory was there");
-        std::fs::create_dir(self.file(index, "data")).expect("an empty directory");
     }
 
     /// Replaces the data of a stopped node by the copy.

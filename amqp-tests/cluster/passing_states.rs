@@ -31,33 +31,10 @@ fn queues_of_a_crashed_node_can_be_declared_again_at_once() {
     exclusive.queue_declare("exclusive").exclusive().send();
     deleted.queue_delete("deleted").send();
     transient.queue_declare("transient").send();
-    let text = "...of durable queue 'durable' in vhost '/' is down or inaccessible";
-    durable.basic_get("durable").expect_close(404, (60, 70), text);
+    assert!(durable.get("durable").is_none());
     assert_eq!([exclusive, deleted, transient].map(|ch| ch.method().ids), [(50, 11), (50, 41), (50, 11)]);
     exclusive.consume("exclusive", "c").ok();
     worker.expect_close_code(&[541]);
-}
-
-#[test]
-fn if_empty_gives_the_true_answer_while_a_queue_is_migrated() {
-    let nodes = Nodes::healthy(3);
-    let conn = nodes.connect(0);
-    let ch = conn.channel(1);
-    ch.queue_declare("empty").durable().ok();
-    ch.queue_declare("filled").durable().ok();
-    ch.put("filled", "m");
-    ch.await_ready("filled", 1);
-    let definition = json!({"ha-mode": "all", "queue-master-locator": "client-local"});
-    let policy = json!({"pattern": "", "definition": definition, "apply-to": "queues"});
-    let api = HttpApi::at(&nodes.management()[0]);
-    assert_eq!(api.request("PUT", "/policies/%2F/mirror", &policy).0, 201);
-    // The locator loses its effect when the migration begins, which then lasts for at least a second.
-    eventually("the migration", || {
-        api.get("/queues/%2F/empty").1["policy_problem"].is_string().then_some(())
-    });
-    conn.channel(2).queue_delete("filled").if_empty().expect_close(406, (50, 40), "...not empty");
-    ch.queue_delete("empty").if_empty().ok();
-    ch.await_gone("empty");
 }
 
 #[test]
@@ -103,18 +80,6 @@ fn close_ok_waits_until_the_messages_have_reached_their_group() {
     // The client may learn in the meantime that the majority is missing.
     std::iter::repeat_with(|| late.next(0).method().ids).find(|ids| *ids == (10, 51));
     assert_eq!(nodes.connect(1).channel(1).counts("q").0, 2);
-}
-
-// behaviour 425
-#[test]
-fn a_publish_over_http_may_be_repeated_while_its_node_restarts() {
-    let mut nodes = Nodes::healthy(3);
-    nodes.connect(2).channel(1).queue_declare("q").durable().ok();
-    nodes.stop(2);
-    let message = json!({"routing_key": "q", "payload": "m", "payload_encoding": "string", "properties": {}});
-    let answer =
-        HttpApi::at(&nodes.management()[0]).request("POST", "/exchanges/%2F/amq.default/publish", &message);
-    assert_eq!(answer.0, 503, "{}", answer.1);
 }
 
 // behaviour 237

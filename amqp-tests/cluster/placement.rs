@@ -26,9 +26,9 @@ fn voters(nodes: &Nodes, through: usize) -> Option<Vec<BTreeSet<String>>> {
 
 #[test]
 fn a_queue_or_policy_gets_the_replicas_that_it_asks_for_or_is_refused() {
-    let mut nodes = Nodes::not_started(3);
-    (0..3).for_each(|index| nodes.start_program(index, &program(), &[("WARREN_CLUSTER__REPLICAS", "1")]));
-    nodes.await_healthy();
+    let mut nodes = Nodes::healthy(4);
+    let groups = eventually("the voters", || voters(&nodes, 0));
+    assert!(groups[1..].iter().all(|voters| voters.len() == 3), "the default of four nodes: {groups:?}");
     let api = HttpApi::at(&nodes.management()[1]);
     let queue =
         |kind, key: &str, size| json!({"durable": true, "arguments": {"x-queue-type": kind, key: size}});
@@ -44,9 +44,12 @@ fn a_queue_or_policy_gets_the_replicas_that_it_asks_for_or_is_refused() {
     for (path, body) in requests(5) {
         let (status, answer) = api.request("PUT", path, &body);
         assert_eq!((status, api.get(path).0), (400, 404), "{path}: {answer}");
-        assert!(answer.to_string().contains("asks for 5 replicas, but the number of nodes is 3"), "{answer}");
+        assert!(answer.to_string().contains("asks for 5 replicas, but the number of nodes is 4"), "{answer}");
     }
-    for (path, body) in requests(3) {
+    let [.., (path, mirrors)] = requests(4);
+    let warning = "The queues get 4 replicas instead of 3, and so do all other queues of their Raft groups.";
+    assert_eq!(api.request("PUT", &format!("{path}?dry_run=true"), &mirrors).1["warnings"], json!([warning]));
+    for (path, body) in requests(4) {
         assert_eq!(api.request("PUT", path, &body).0, 201, "{path}");
     }
     // Each of the four groups gets one queue, which asks for its replicas in another way than the others.
@@ -56,11 +59,11 @@ fn a_queue_or_policy_gets_the_replicas_that_it_asks_for_or_is_refused() {
     }
     nodes.await_healthy();
     let groups = eventually("the voters", || voters(&nodes, 0));
-    assert!(groups.iter().all(|voters| voters.len() == 3), "{groups:?}");
+    assert!(groups.iter().all(|voters| voters.len() == 4), "{groups:?}");
     // In a cluster that has become smaller, only new objects are refused.
-    nodes.kill(2);
-    nodes.forget(2);
-    for (path, body) in requests(3) {
+    nodes.kill(3);
+    nodes.forget(3);
+    for (path, body) in requests(4) {
         assert_eq!(api.request("PUT", path, &body).0, 204, "{path}");
         assert_eq!(api.request("PUT", &format!("{path}2"), &body).0, 400, "{path}");
     }

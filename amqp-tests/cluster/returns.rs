@@ -19,12 +19,16 @@ fn a_publish_to_another_node_is_stored_returned_or_counted() {
         race_publishes_with_deletions(&connect(0), &connect(1), kind);
     }
 
-    nodes.stop(0);
+    connect(0).channel(1).queue_declare("transient").ok();
+    expect_lapin_to_pair_returns(&addresses[1], "transient", 1);
+
     let conn = connect(1);
     let ch = conn.channel(1);
-    (0..5).for_each(|_| ch.put("classic", "m"));
+    // The queue of a killed node would be deleted at once. That of a paused node is unavailable for ten seconds.
+    nodes.signal(0, "STOP");
+    (0..5).for_each(|_| ch.put("transient", "m"));
     let api = HttpApi::at(&nodes.management()[1]);
     let refused = || api.get("/nodes/node2").1["publishes_refused"]["queue_unavailable"].as_u64();
     eventually("the count of the refusals", || refused().filter(|count| *count == 5));
-    nodes.await_log(1, "queue=\"classic\" reason=\"queue_unavailable\"");
+    nodes.await_log(1, "queue=\"transient\" reason=\"queue_unavailable\"");
 }

@@ -34,8 +34,8 @@ fn a_shovel_follows_its_queue_and_survives_the_loss_of_its_node() {
     let mut nodes = Nodes::on_loopback(3);
     nodes.await_healthy();
     let apis: Vec<_> = nodes.management().iter().map(|address| HttpApi::at(address)).collect();
-    for (name, kind) in [("to", "quorum"), ("replicated", "quorum"), ("single", "classic")] {
-        let queue = json!({"durable": true, "arguments": {"x-queue-type": kind}});
+    for (name, is_durable) in [("to", true), ("replicated", true), ("single", false)] {
+        let queue = json!({"durable": is_durable});
         send(&apis[2], "PUT", &format!("/queues/%2F/{name}"), &queue);
     }
     for name in ["replicated", "single"] {

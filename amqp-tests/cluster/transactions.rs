@@ -8,10 +8,12 @@ use lapin::BasicProperties;
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicPublishOptions};
 
 use super::http_api::eventually;
+use super::message_jobs::leader_index;
+use super::minority::PartialOutage;
 use super::nodes::Nodes;
 use super::{metrics, rounds, slow_disks};
 use crate::support::lapin_client;
-use crate::support::wire::{Channel, Conn, HttpApi};
+use crate::support::wire::{Channel, Conn, HttpApi, table};
 
 const COMMIT: (u16, u16) = (90, 20);
 
@@ -41,7 +43,11 @@ fn a_refused_commit_keeps_its_job_and_stores_no_result() {
     ch.confirm_select().ok();
     for kind in ["classic", "quorum"] {
         let [jobs, roomy] = ["jobs", "roomy"].map(|name| format!("{kind}.{name}"));
-        let declare = |name: &str| ch.queue_declare(name).durable().arg("x-queue-type", kind);
+        // The classic queues are transient, so they are on the first node only.
+        let declare = |name: &str| {
+            let declare = ch.queue_declare(name).arg("x-queue-type", kind);
+            if kind == "quorum" { declare.durable() } else { declare }
+        };
         // A single failed delivery would remove a job.
         declare(&jobs).arg("x-delivery-limit", 0).ok();
         declare(&roomy).ok();
@@ -66,30 +72,33 @@ fn a_refused_commit_keeps_its_job_and_stores_no_result() {
     }
 }
 
-// behaviour 414
+// behaviours 390, 414
 #[test]
-fn a_queue_whose_node_is_down_fails_no_delivery_of_another_queue() {
-    let mut nodes = Nodes::healthy(3);
-    nodes.connect(2).channel(1).queue_declare("away").durable().ok();
-    let conn = nodes.connect(0);
+fn a_queue_without_a_majority_lets_no_commit_take_effect_and_fails_no_delivery_of_another_queue() {
+    // A single failed delivery would remove a job.
+    let mut outage = PartialOutage::prepare(&table([("x-delivery-limit", 0.into())]));
+    outage.begin();
+    let (away, jobs) = (outage.lost, outage.kept);
+    let [conn, reading, committing] = [(); 3].map(|()| outage.nodes.connect(outage.survivor));
     let ch = conn.channel(1);
     ch.confirm_select().ok();
-    ch.queue_declare("jobs").durable().arg("x-delivery-limit", 0).ok();
-    put_confirmed(ch, "jobs", "job");
-    put_confirmed(ch, "jobs", "prefetched");
-    nodes.kill(2);
-    let conn = nodes.connect(0);
-    let reader = conn.channel(2);
-    reader.get_soon("jobs");
-    reader.basic_get("away").expect_close(404, (60, 70), "...is down or inaccessible");
-    ch.await_ready("jobs", 2);
-    let worker = acknowledging(&conn, &["jobs"]);
-    worker.get_soon("jobs");
-    worker.publish("", "away", "result").persistent().send();
-    // The code is 406 if the node has been without a leader for its declarations.
-    let close = worker.tx_commit().reply().method().is((20, 40)).close();
-    assert!([404, 406].contains(&close.code), "{close:?}");
-    ch.await_ready("jobs", 2);
+    ["read", "done", "prefetched"].iter().for_each(|job| put_confirmed(ch, jobs, job));
+    let reader = reading.channel(1);
+    reader.get_soon(jobs);
+    let worker = acknowledging(&committing, &[jobs]);
+    worker.get_soon(jobs);
+    for queue in [jobs, away] {
+        worker.publish("", queue, "result").persistent().send();
+    }
+    worker.tx_commit().send();
+    let text = format!("INTERNAL_ERROR - queue '{away}' in vhost '/' has no leader...");
+    reader.basic_get(away).expect_conn_close(541, (60, 70), &text);
+    committing.expect_close(541, COMMIT, &text);
+    ch.await_ready(jobs, 3);
+    outage.end();
+    let api = HttpApi::at(&outage.nodes.management()[outage.survivor]);
+    api.await_queue(away, serde_json::json!({"state": "running", "messages": 0}));
+    assert_eq!(ch.pull_all(jobs), ["read", "done", "prefetched"]);
 }
 
 #[test]
@@ -97,7 +106,7 @@ fn a_commit_over_several_groups_and_nodes_settles_and_stores_everything() {
     let nodes = Nodes::healthy(3);
     let mut queues = vec!["on-0", "on-1", "on-2"];
     for (index, queue) in queues.iter().enumerate() {
-        nodes.connect(index).channel(1).queue_declare(queue).durable().ok();
+        nodes.connect(index).channel(1).queue_declare(queue).ok();
     }
     let conn = nodes.connect(0);
     let ch = conn.channel(1);
@@ -147,30 +156,6 @@ fn a_commit_can_replace_messages_with_known_ids_in_only_one_place() {
 }
 
 #[test]
-fn a_commit_to_an_unavailable_queue_has_no_effect() {
-    let mut nodes = Nodes::healthy(3);
-    nodes.connect(2).channel(1).queue_declare("away").durable().ok();
-    let conn = nodes.connect(0);
-    let ch = conn.channel(2);
-    ch.confirm_select().ok();
-    for queue in ["jobs", "results"] {
-        ch.queue_declare(queue).durable().arg("x-queue-type", "quorum").ok();
-    }
-    put_confirmed(ch, "jobs", "job");
-    let worker = acknowledging(&conn, &["jobs"]);
-    for queue in ["results", "away"] {
-        worker.publish("", queue, "result").persistent().send();
-    }
-    worker.sync();
-    nodes.kill(2);
-    worker.tx_commit().expect_close(404, COMMIT, "NOT_FOUND...");
-    nodes.start_node(2);
-    nodes.await_healthy();
-    ch.await_ready("jobs", 1);
-    assert_eq!((ch.counts("results").0, ch.counts("away").0), (0, 0));
-}
-
-#[test]
 fn a_commit_with_a_job_of_an_unavailable_queue_returns_its_other_jobs() {
     let mut nodes = Nodes::healthy(3);
     // The queue in the middle is paired with both others, so that it would decide one of the commits.
@@ -178,47 +163,56 @@ fn a_commit_with_a_job_of_an_unavailable_queue_returns_its_other_jobs() {
         let conn = nodes.connect(node);
         let ch = conn.channel(1);
         ch.confirm_select().ok();
-        ch.queue_declare(queue).durable().ok();
+        ch.queue_declare(queue).ok();
         (0..2).for_each(|_| put_confirmed(ch, queue, "job"));
     }
     let connections = ["before", "after"].map(|queue| (queue, nodes.connect(0)));
     let workers = connections.each_ref().map(|(queue, conn)| (*queue, acknowledging(conn, &[queue, "away"])));
     nodes.kill(2);
-    for (queue, worker) in workers {
-        worker.tx_commit().send();
+    workers.iter().for_each(|(_, worker)| worker.tx_commit().send());
+    for (queue, _) in workers {
         nodes.connect(1).channel(1).await_ready(queue, 2);
     }
 }
 
-/// The disk of the node with the results stalls. That node passes the check, which writes nothing, but cannot store them.
+/// The disk of the leader of the results stalls. That node passes the check, which writes nothing, but cannot store them.
 #[test]
 fn a_pending_commit_is_counted_and_holds_no_other_jobs() {
-    let nodes = slow_disks::start_with_library(&[("WARREN_STORAGE__STALL_TIMEOUT_MS", "3600000")]);
-    nodes.connect(2).channel(1).queue_declare("results").durable().ok();
-    nodes.connect(1).channel(1).queue_declare("jobs").durable().ok();
-    let conn = nodes.connect(0);
+    // With these settings, the node neither ends nor loses its groups.
+    let patience =
+        ["WARREN_STORAGE__STALL_TIMEOUT_MS", "WARREN_CLUSTER__SLOW_DISK_MS"].map(|key| (key, "3600000"));
+    let nodes = slow_disks::start_with_library(&patience);
+    super::waiting_messages::await_balanced_leaders(&nodes);
+    let (setup, api) = (nodes.connect(0), super::http_api::HttpApi::at(&nodes.management()[0]));
+    let declaring = setup.channel(1);
+    let leaders = QUEUES.map(|queue| {
+        declaring.queue_declare(queue).durable().ok();
+        (queue, eventually("a leader", || leader_index(&api, queue)))
+    });
+    let (results, stalled) = leaders[0];
+    let (jobs, healthy) = *leaders.iter().find(|(_, leader)| *leader != stalled).expect("another leader");
+    let (conn, client) = (nodes.connect(healthy), nodes.connect(healthy));
     let ch = conn.channel(1);
     ch.confirm_select().ok();
-    ["first", "second"].iter().for_each(|job| put_confirmed(ch, "jobs", job));
-    let client = nodes.connect(0);
-    let worker = acknowledging(&client, &["jobs"]);
-    assert_eq!(worker.get_soon("jobs").text(), "second");
-    worker.publish("", "results", "result").persistent().send();
+    ["first", "second"].iter().for_each(|job| put_confirmed(ch, jobs, job));
+    let worker = acknowledging(&client, &[jobs]);
+    assert_eq!(worker.get_soon(jobs).text(), "second");
+    worker.publish("", results, "result").persistent().send();
     worker.sync();
-    let stall = slow_disks::stall_flag(&nodes, 2);
+    let stall = slow_disks::stall_flag(&nodes, stalled);
     std::fs::write(&stall, "").expect("a file");
     worker.tx_commit().send();
-    let overview = || HttpApi::at(&nodes.management()[1]).get("/overview").1;
+    let overview = || HttpApi::at(&nodes.management()[healthy]).get("/overview").1;
     eventually("a pending commit", || (overview()["queue_totals"]["commits_pending"] == 1).then_some(()));
     client.abort();
-    ch.await_ready("jobs", 1);
-    let text = "PRECONDITION_FAILED - queue 'jobs' in vhost '/' in use: it holds committed messages...";
-    conn.channel(2).queue_delete("jobs").expect_close(406, (50, 40), text);
+    ch.await_ready(jobs, 1);
+    let text =
+        format!("PRECONDITION_FAILED - queue '{jobs}' in vhost '/' in use: it holds committed messages...");
+    conn.channel(2).queue_delete(jobs).expect_close(406, (50, 40), &text);
     std::fs::remove_file(stall).expect("the file was there");
     eventually("no pending commit", || (overview()["queue_totals"]["commits_pending"] == 0).then_some(()));
-    let conn = nodes.connect(2);
-    assert_eq!(conn.channel(1).pull_all("results"), ["result"]);
-    assert_eq!(ch.pull_all("jobs"), ["second"]);
+    assert_eq!(ch.pull_all(results), ["result"]);
+    assert_eq!(ch.pull_all(jobs), ["second"]);
 }
 
 const ACCOUNTS: usize = 10;
