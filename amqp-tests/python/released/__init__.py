@@ -5,6 +5,7 @@
 - `writer`, `checker`: the order of these steps, with the starts and stops of the nodes between them
 - `record`: what the writer tells the checker
 - `nodes`, `clock`, `client`, `messages`: their tools
+- `killer`: kills a node at a chosen step of its conversion
 - `archives`: saves data directories and unpacks them; `__main__` is the command that saves those of a release
 """
 

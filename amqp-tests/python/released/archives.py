@@ -1,7 +1,11 @@
 """Saves the data directories of stopped nodes, and unpacks them for other nodes."""
 
+import dataclasses
 import io
+import shutil
 import tarfile
+
+from .record import Record
 
 
 def pack(nodes, archive):
@@ -27,6 +31,18 @@ def without_owner(member):
 def unpack(archive, nodes):
     with tarfile.open(archive) as tar:
         tar.extractall(nodes.folder, filter="tar")
+    accept_as_originals(nodes)
+
+
+def copy(originals, nodes):
+    """Gives `nodes` the data of other, stopped nodes."""
+    dataclasses.replace(Record.load(originals.folder), is_copy=True).save(nodes.folder)
+    for original, data_dir in zip(originals.data_dirs, nodes.data_dirs, strict=True):
+        shutil.copytree(original, data_dir, ignore=shutil.ignore_patterns("*.sock"))
+    accept_as_originals(nodes)
+
+
+def accept_as_originals(nodes):
     for data_dir in nodes.data_dirs:
         for name in ("cluster.toml", "cluster.copy") if nodes.is_cluster else ():
             accept_as_original(data_dir / name)

@@ -16,20 +16,20 @@ LATENESS_S_MAX = 40
 LEAD_S = 8
 
 
-def check(nodes, program):
-    """Starts the program twice, with a kill in between, because what it has converted must be on disk by then."""
+def check(nodes, program, lost=()):
+    """Starts the program twice, with a kill in between, because what it has converted must be on disk by then.
+
+    The nodes in `lost` are missing at the second start, so the others must have copies of all their queues.
+    """
     record = Record.load(nodes.folder)
 
     nodes.advance_time_to(halfway(record))
     began = time.monotonic()
     nodes.start_all(program)
     start_s = time.monotonic() - began
-    for state in open_states(nodes, record):
-        with named(state):
-            state.use()
-            if isinstance(state, Delay):
-                check_announcement(state, nodes.clock, record)
+    use_states(nodes, record)
     nodes.stop_all(kill=True)
+    nodes.lose(lost)
 
     # The first start tells how slow this machine is. A delay that is a minute too short must be over at the second one.
     nodes.advance_time_to(record.deadline - min(LEAD_S + 1.5 * start_s, 50))
@@ -49,6 +49,25 @@ def check(nodes, program):
         with named(delay):
             delay.check()
     nodes.stop_all(kill=True)
+
+
+def check_running(nodes):
+    """A faster check, of nodes that were started `halfway`. It compares the deadlines, and does not wait for them."""
+    record = Record.load(nodes.folder)
+    for state in use_states(nodes, record):
+        if not isinstance(state, Delay):
+            with named(state):
+                state.check()
+
+
+def use_states(nodes, record):
+    opened = open_states(nodes, record)
+    for state in opened:
+        with named(state):
+            state.use()
+            if isinstance(state, Delay):
+                check_announcement(state, nodes.clock, record)
+    return opened
 
 
 def halfway(record):

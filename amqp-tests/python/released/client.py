@@ -27,12 +27,12 @@ class Client:
     """Is connected to one node until that node stops, so unacknowledged messages stay unacknowledged."""
 
     def __init__(self, nodes, vhost, index=0):
-        self.nodes, self.vhost, self.host = nodes, vhost, nodes.host(index)
+        self.nodes, self.vhost, self.index, self.host = nodes, vhost, index, nodes.host(index)
         self.channel = self.connect().channel()
         self.channel.confirm_delivery()
 
     def through(self, index):
-        """Returns a client of another node. An unreplicated queue lives on the node through which it was declared."""
+        """Returns a client of another node. In version 1, a classic queue lives on the node that declared it."""
         return Client(self.nodes, self.vhost, index)
 
     def connect(self, user="guest", password="guest"):

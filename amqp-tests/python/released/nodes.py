@@ -12,6 +12,10 @@ AMQP_PORT, HTTP_PORT, MQTT_PORT = 35672, 35673, 35676
 PATIENCE_S = 120
 
 
+def count_voters(group):
+    return sum(member["is_voter"] for member in group["members"])
+
+
 class Nodes(Brokers):
     """Unlike `Brokers`, the `with` statement starts no node. It only kills those that are left at its end."""
 
@@ -22,6 +26,9 @@ class Nodes(Brokers):
         self.data_dirs = [folder / f"data{index + 1}" for index in self.indexes]
         self.clock = Clock()
         self.log_starts = {}
+        # The value of `cluster.replicas`. Without one, the program under test has a replica on each of three or five nodes.
+        self.replicas = None
+        self.lost = set()
 
     def __enter__(self):
         return self
@@ -32,7 +39,7 @@ class Nodes(Brokers):
             for index in self.log_starts:
                 print(f"The last output of node{index + 1}:\n{self.output(index)[-5000:]}")
 
-    def start(self, index, program, settings=""):
+    def start(self, index, program, settings="", variables=None):
         # With a fixed number of shards, the data does not depend on the machine that wrote it.
         common = f"""
             node.shards = 2
@@ -40,22 +47,41 @@ class Nodes(Brokers):
             storage.segment_bytes = "1MiB"
             storage.stall_timeout_ms = {PATIENCE_S * 1000}
         """
+        if self.replicas:
+            common += f"cluster.replicas = {self.replicas}\n"
         self.log(index).touch()
         self.log_starts[index] = self.log(index).stat().st_size
-        super().start(index, program, common + settings)
+        super().start(index, program, common + settings, variables)
 
     def start_all(self, program, settings=""):
         for index in self.indexes:
-            self.start(index, program, settings)
+            if index not in self.lost:
+                self.start(index, program, settings)
+        self.await_ready()
+
+    def await_ready(self):
         eventually(self.check_ready, PATIENCE_S)
         if self.is_cluster:
             eventually(self.check_replicas, PATIENCE_S)
+
+    def check_replicas(self):
+        metadata, *groups = self.api("cluster")["groups"]
+        assert count_voters(metadata) == len(self.hosts)
+        assert {count_voters(group) for group in groups} == {self.replicas or len(self.hosts)}
+
+    def lose(self, indexes):
+        """Kills these nodes, and never starts them again. Their clients use the next node instead."""
+        self.stop([index for index in indexes if index in self.processes], kill=True)
+        self.lost.update(indexes)
+
+    def host(self, index):
+        return self.host(index + 1) if index % len(self.hosts) in self.lost else super().host(index)
 
     def check_ready(self):
         for index, process in self.processes.items():
             if process.poll() is not None:
                 raise RuntimeError(f"node{index + 1} has ended with the code {process.returncode}")
-        assert all(self.is_ready(index) for index in self.indexes)
+        assert all(self.is_ready(index) for index in self.indexes if index not in self.lost)
 
     def is_ready(self, index):
         try:

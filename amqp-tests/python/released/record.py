@@ -14,6 +14,8 @@ class Record:
     ended: float = 0.0
     # A delay is calculated a moment before it begins, so it can end up to this long after the deadline.
     slack_s: float = 0.0
+    # Whether the data is a copy by `archives.copy`. A node marks all messages of a copy as redelivered.
+    is_copy: bool = False
     # The vhost and the name of each state.
     states: list = dataclasses.field(default_factory=list)
 

@@ -5,6 +5,7 @@ from .client import Client, call_api, soon
 from .record import Record
 from .states.base import Delay
 from .states.cluster import LAST_NODE
+from .states.unreplicated import Restarted
 
 DELAY_S = 3600
 # With these limits, a few megabytes make queues spill and cause a checkpoint.
@@ -37,10 +38,36 @@ def write(nodes, program, is_killed):
     record.save(nodes.folder)
 
 
-def write_states(nodes, record, vhost, kinds):
-    call_api(nodes.host(0), "PUT", f"vhosts/{vhost}", {})
-    call_api(nodes.host(0), "PUT", f"permissions/{vhost}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
-    client = Client(nodes, vhost)
+def write_unreplicated(nodes, program, is_killed, kinds_by_node, settings=""):
+    """Like `write`, for the queues that version 1 kept on one node. Each node declares its states in a vhost of its name."""
+    now = nodes.clock.now()
+    record = Record(is_killed, began=now, deadline=now + DELAY_S)
+
+    nodes.start_all(program, settings)
+    written = []
+    for index, kinds in kinds_by_node.items():
+        written += write_states(nodes, record, f"node{index + 1}", kinds, index)
+    nodes.stop_all()
+
+    nodes.start_all(program, settings)
+    resumed = []
+    for index, kinds in kinds_by_node.items():
+        client = Client(nodes, f"node{index + 1}", index)
+        resumed += [kind(client, record) for kind in kinds if issubclass(kind, Restarted)]
+    for state in resumed:
+        state.after_restart()
+    for state in resumed:
+        state.before_stop()
+    nodes.stop_all(kill=is_killed)
+
+    record.ended = nodes.clock.now()
+    record.save(nodes.folder)
+
+
+def write_states(nodes, record, vhost, kinds, index=0):
+    call_api(nodes.host(index), "PUT", f"vhosts/{vhost}", {})
+    call_api(nodes.host(index), "PUT", f"permissions/{vhost}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
+    client = Client(nodes, vhost, index)
     written = [kind(client, record) for kind in kinds]
     for state in written:
         began = nodes.clock.now()

@@ -4,7 +4,7 @@ Saved data is never written again, so what an existing class writes must not cha
 state, add a class. The record of the data names the classes that wrote it, so older data is checked without the new one.
 """
 
-from . import cluster, definitions, delays, mqtt, queues, transfers
+from . import cluster, definitions, delays, mqtt, queues, transfers, unreplicated
 
 # These are written twice: once before a checkpoint moves them to the cold store, and once more to stay in the log.
 EVERYWHERE = [
@@ -49,4 +49,27 @@ LARGE = [queues.LargeBacklogs]
 # The confirms of the last one show that what the others have caused is on disk before the kill.
 OUTAGES = [cluster.Migration, cluster.UnavailableTarget, cluster.UnequalLogs]
 
-BY_NAME = {kind.__name__: kind for kind in EVERYWHERE + LARGE + OUTAGES}
+# The remaining lists are for `writer.write_unreplicated`. The states of this one can live on any node.
+UNREPLICATED = [
+    definitions.Bindings,
+    queues.FailedDeliveries,
+    queues.Priorities,
+    queues.Duplicates,
+    delays.TtlArgument,
+    delays.Expiration,
+    unreplicated.QueuesOfEachGroup,
+    unreplicated.AllPriorities,
+    unreplicated.LargeMessage,
+]
+MIGRATIONS = [
+    unreplicated.CompletedMigrations,
+    unreplicated.MigrationsWithHeldMessages,
+    unreplicated.WaitingMigrations,
+    unreplicated.FairMigration,
+    unreplicated.DeduplicationAfterMigration,
+    unreplicated.RetriesAfterMigration,
+    unreplicated.MirroredTransientQueues,
+]
+INCOMPRESSIBLE = [unreplicated.IncompressibleBacklog]
+
+BY_NAME = {kind.__name__: kind for kind in EVERYWHERE + LARGE + OUTAGES + UNREPLICATED + MIGRATIONS + INCOMPRESSIBLE}
