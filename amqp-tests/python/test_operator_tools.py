@@ -62,14 +62,14 @@ def assert_in(part, text):
     assert part in text
 
 
-def test_a_queue_says_which_node_it_is_waiting_for(tmp_path):
+def test_a_queue_says_that_it_is_waiting_for_a_majority(tmp_path):
     with Brokers(tmp_path, 3) as brokers:
-        fill(brokers.channel(2), "local")
         channel = brokers.channel(1)
-        fill(channel, "replicated", {"x-queue-type": "quorum"})
-        fill(channel, "source", {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "replicated"}, count=1)
+        fill(channel, "replicated")
+        # A transient queue stays on its node, and so needs no majority.
+        channel.queue_declare("source", arguments={"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "replicated"})
+        channel.basic_publish("", "source", b"x")
         brokers.kill(2)
-        assert await_reason(brokers, "local", "node")["nodes"] == ["node3"]
         tag = channel.basic_get("source")[0].delivery_tag
         brokers.kill(0)
         await_reason(brokers, "replicated", "leader")
@@ -243,8 +243,11 @@ def test_a_policy_that_costs_queues_their_replicas_or_dead_letters_is_a_finding(
     brokers.run("""warren set policy capped '^safe.capped' '{"max-length": 9}' --priority 1""")
     for queue in ["safe.plain", "safe.capped"]:
         fill(channel, queue, count=0)
-    lost = ["a dead-letter exchange", "replicas"][: min(2, len(brokers.hosts))]
-    await_doctor(brokers, *(f"'capped' outranks 'safe'. Without {it}: 1 queue." for it in lost))
-    listed = brokers.run("warren list queues --filter safe.plain --columns leader,members,in_sync --output tsv")
-    assert [len(cell.split(",")) for cell in listed.split()[3:]] == [1, len(brokers.hosts), len(brokers.hosts)]
+    channel.queue_declare("safe.capped.transient")
+    # A durable queue has its replicas whichever policy wins.
+    lost = ["a dead-letter exchange: 2 queues", "replicas: 1 queue"][: min(2, len(brokers.hosts))]
+    await_doctor(brokers, *(f"'capped' outranks 'safe'. Without {it}." for it in lost))
+    for queue in ["safe.plain", "safe.capped"]:
+        listed = brokers.run(f"warren list queues --filter '^{queue}$' --columns leader,members,in_sync --output tsv")
+        assert [len(cell.split(",")) for cell in listed.split()[3:]] == ([1, 3, 3] if len(brokers.hosts) == 3 else [])
     brokers.run("warren delete policy safe; warren delete policy capped")

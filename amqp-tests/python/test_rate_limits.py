@@ -168,22 +168,3 @@ def test_only_a_new_queue_begins_with_its_burst(brokers):
     for kind in ["classic", "quorum"]:
         await_reason(brokers, kind, "no_consumers")
         assert take_all(brokers.channel(), kind) == 0
-
-
-def test_a_migration_keeps_the_rate_and_the_pause(tmp_path):
-    with Brokers(tmp_path, 3) as brokers:
-        channel, received = brokers.channel(), []
-        fill(channel, "limited", {"x-delivery-rate": 1, **HOURLY}, count=50)
-        fill(channel, "paused", count=50)
-        brokers.run("warren pause paused")
-        for queue in ["limited", "paused"]:
-            channel.basic_consume(queue, lambda _, method, *__: received.append(method.routing_key), auto_ack=True)
-        brokers.run("""warren set policy ha '' '{"ha-mode": "all"}'""")
-
-        def check_migrated():
-            assert (tmp_path / "node1.log").read_text().count("queue migrated") == 2
-            assert [queue["messages"] for queue in brokers.api("queues")] == [49, 50]
-
-        eventually(check_migrated)
-        channel.connection.sleep(0.2)
-        assert received == ["limited"]

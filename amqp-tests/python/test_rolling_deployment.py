@@ -1,4 +1,4 @@
-"""Old and new workers share a mirrored queue while its arguments change and nodes are killed."""
+"""Old and new workers share a replicated queue while its arguments change and nodes are killed."""
 
 import itertools
 import threading
@@ -64,7 +64,6 @@ class Workers:
 
 def test_no_declaration_is_refused_and_no_message_is_lost(tmp_path):
     with Brokers(tmp_path, 3) as brokers:
-        brokers.run("""warren set policy mirrored jobs '{"ha-mode": "all"}'""")
         brokers.run("warren declare exchange failed fanout && warren declare queue parked && warren declare binding failed parked")
         workers = Workers(brokers)
         workers.start("old", OLD)

@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Node {{ $labels.instance }} does not respond
-          description: Read its log. Its classic queues are unavailable until it returns.
+          description: Read its log. In a cluster, the other nodes serve the durable queues while they are a majority.
 
       - alert: WarrenMemoryAlarm
         expr: rabbitmq_alarms_memory_used_watermark == 1

@@ -16,7 +16,7 @@ def open_channel(url):
 
 publisher, consumer = map(open_channel, sys.argv[1:] or ["amqp://127.0.0.1:5672", "amqp://127.0.0.1:5674"])
 
-publisher.queue_declare("orders", durable=True, arguments={"x-queue-type": "quorum"})
+publisher.queue_declare("orders", durable=True)
 publisher.confirm_delivery()  # basic_publish waits for the confirm, and raises an exception for a nack or a return
 for number in range(1, 1001):
     # The confirm arrives when a majority of the nodes has the message on disk.
