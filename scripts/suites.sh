@@ -7,6 +7,19 @@ QUICK_PYTHON=(amqp-tests/python/test_{reliable_service,tutorials,confirms,consum
 # These long tests get a phase of their own, because they start several workers themselves.
 RELEASED_EXAMPLES=amqp-tests/python/test_released_examples.py
 
+# The tests of the protocol in which a cluster behaves differently from one node, with the reasons. Any other test that fails in
+# test_protocol_through_cluster shows a fault.
+CLUSTER_DIFFERENCES=(
+    # A replicated queue stores every message, so it treats a transient message like a persistent one: the message is kept if
+    # it is undeliverable, and its deduplication ID is durable.
+    dead_letters::undeliverable::transient_messages_and_those_that_users_drop_on_purpose_are_only_counted
+    publishers::ways::a_persistent_message_is_no_duplicate_of_a_transient_one
+    # The leader of a queue cannot see the other queues of a channel, so the client's node applies a global prefetch. Each
+    # consumer takes messages from its queue in advance, which then do not count as ready, and consumers with no-ack never wait.
+    consumers::qos::consumers_of_one_queue_alternate_under_a_global_limit
+    consumers::qos::a_reached_global_limit_also_stops_consumers_with_no_ack
+)
+
 # This test records the answers of a real RabbitMQ, with which the others compare; scripts/conformance runs it.
 selection=(--skip differential::rabbitmq_gives_the_recorded_answers)
 [ -z "${WARREN_TEST_LONG:-}" ] || selection+=(--include-ignored)
@@ -36,6 +49,17 @@ test_clusters() {
     [ "$(id -u)" = 0 ] || ! "${sandbox[@]}" true 2>/dev/null || cargo_prefix=("${sandbox[@]}")
     test_program $((2 * cores)) cluster:: --skip measurements::
 }
+
+# Runs the tests of the protocol again, each against a cluster, through a node that leads nothing. Their sizes are the small
+# ones. amqp-tests/support/through_cluster.rs says how, and which tests are left out.
+test_protocol_through_cluster() (
+    local modules=(topology consumers publishers dead_letters delays policies differential connections)
+    unset WARREN_TEST_LONG
+    export WARREN_TEST_CLUSTER=1
+    # The names of these modules also occur within cluster:: and management::.
+    test_program $((2 * cores)) "${modules[@]/%/::}" --skip cluster:: --skip management:: --skip measurements:: \
+        "${CLUSTER_DIFFERENCES[@]/#/--skip=}"
+)
 
 test_quick_units() {
     cargo_test "${QUICK_CRATES[@]/#/--package=}" "${ALL_FEATURES[@]}" --lib -- --test-threads $((2 * cores))

@@ -296,7 +296,7 @@ fn an_unfinished_handshake_times_out_after_ten_seconds() {
 #[test]
 fn exclusive_queues_are_deleted_before_close_ok() {
     let conn = Conn::open();
-    let queue = conn.channel(1).temp_queue();
+    let queue = conn.channel(1).exclusive_queue();
     conn.close();
     let text = format!("NOT_FOUND - no queue '{queue}' in vhost '/'");
     Conn::open().channel(1).queue_declare(&queue).passive().expect_close(404, (50, 10), &text);

@@ -67,7 +67,7 @@ fn scopes_of_a_token_are_the_permissions() {
 
 #[test]
 fn sighup_reloads_the_token_key() {
-    let Some((broker, folder)) = broker() else { return };
+    let Some((broker, folder)) = single_node(broker) else { return };
     let other = "another secret that is hard to guess";
     let text = "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN...";
     let refused = |token| dial(&broker, token).send_start_ok().expect_close(403, (0, 0), text);
@@ -151,7 +151,7 @@ fn a_refused_secret_releases_queues_and_consumers_at_once() {
     let conn = dial(&broker, token("ann", 60, ALL_SCOPES)).open();
     let ch = conn.channel(1);
     ch.queue_declare("q").ok();
-    let exclusive = ch.temp_queue();
+    let exclusive = ch.exclusive_queue();
     ch.consume("q", "of ann").ok();
     update_secret(&conn, &token("bob", 60, ALL_SCOPES));
     assert_eq!(conn.next(0).method().is((10, 50)).close().code, 530);

@@ -46,7 +46,7 @@ fn messages_of_all_sizes_pass_between_the_protocols_over_each_transport() {
 
 #[test]
 fn a_session_and_retained_messages_survive_a_kill() {
-    let Some(mut broker) = Broker::own_with(PORTS) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(PORTS)) else { return };
     let [mut device, mut sender] =
         ["device", "sender"].map(|id| Connect::lasting(id).open(broker.port("MQTT")));
     assert_eq!((device.has_session, device.subscribe("a/#", 2)), (false, 1));
@@ -131,7 +131,7 @@ fn a_will_that_a_queue_refuses_is_in_the_log() {
 
 #[test]
 fn a_stop_publishes_the_wills_that_wait() {
-    let Some(mut broker) = Broker::own_with(PORTS) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(PORTS)) else { return };
     drop(Connect { will: Some(("state", 600)), ..Connect::lasting("c") }.open(broker.port("MQTT")));
     broker.terminate();
     broker.await_end();
@@ -232,7 +232,7 @@ fn a_resumed_session_gets_the_retained_messages_until_it_has_acknowledged_them()
 
 #[test]
 fn a_connect_whose_socket_is_closed_at_once_discards_no_session() {
-    let Some(broker) = Broker::own_with(PORTS) else { return };
+    let Some(broker) = single_node(|| Broker::own_with(PORTS)) else { return };
     let (port, ids) = (broker.port("MQTT"), ["a", "b", "c", "d", "e", "f", "g", "h"]);
     ids.into_iter().for_each(|id| Connect::lasting(id).open(port).disconnect());
     broker.log_info();

@@ -273,7 +273,7 @@ fn an_impersonator_may_use_any_user_id() {
 
 #[test]
 fn users_and_permissions_survive_a_kill() {
-    let Some(mut user) = TestUser::new(["^q$", "", ""]) else { return };
+    let Some(mut user) = single_node(|| TestUser::new(["^q$", "", ""])) else { return };
     user.set_topic_permissions("amq.topic", "^a", "");
     user.broker.kill();
     user.broker.restart();

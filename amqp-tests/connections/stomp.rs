@@ -38,7 +38,7 @@ fn messages_of_all_sizes_pass_between_the_protocols_over_each_transport() {
 
 #[test]
 fn a_message_with_a_receipt_and_a_durable_subscription_survive_a_kill() {
-    let Some(mut broker) = Broker::own_with(PORTS) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(PORTS)) else { return };
     let (mut client, subscription) =
         (Stomp::open(broker.port("STOMP")), "id:s durable:true destination:/topic/news");
     client.call(&format!("SUBSCRIBE ack:client {subscription}"), b"");

@@ -167,7 +167,9 @@ fn the_certificate_is_selected_by_host_name() {
 #[test]
 fn replaced_certificates_apply_to_new_connections() {
     let (first, second, folder) = (Authority::new("first"), Authority::new("second"), Folder::new());
-    let Some(broker) = Broker::own_with(&folder.config(&first.sign("localhost"))) else { return };
+    let Some(broker) = single_node(|| Broker::own_with(&folder.config(&first.sign("localhost")))) else {
+        return;
+    };
     let old = Tunnel::tls(broker.tls(), first.client(), "localhost").open();
     let old = old.channel(1);
     let queue = old.temp_queue();
@@ -193,7 +195,7 @@ fn certificates_for_cluster_connections_are_reloaded() {
     let files = [("ca", folder.put("ca.pem", &authority.pem())), ("certificate", certificate), ("key", key)];
     let files = files.map(|(name, file)| format!("tls_{name} = {file:?}\n")).concat();
     let config = format!("[cluster]\nbind = \"127.0.0.1:0\"\nsecret = \"of the nodes\"\n{files}");
-    let Some(broker) = Broker::own_with(&config) else { return };
+    let Some(broker) = single_node(|| Broker::own_with(&config)) else { return };
     folder.put("node.pem", "no certificate");
     let error_count = || broker.log().matches("the previous ones stay in use").count();
     eventually("a log message", || (error_count() == 1).then_some(()));

@@ -282,7 +282,7 @@ fn a_timeout_in_a_classic_queue_closes_the_channel_and_counts_for_none_of_its_de
     let queues = [200, 0].map(|timeout_ms| {
         let queue = unique("timeout");
         ch.queue_declare(&queue)
-            .exclusive()
+            .scratch()
             .arg("x-consumer-timeout", timeout_ms)
             .arg("x-delivery-limit", 0)
             .ok();

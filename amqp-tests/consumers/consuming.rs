@@ -228,7 +228,7 @@ fn the_next_consumer_replaces_the_single_active_one() {
     let conn = Conn::open();
     let (ch, other) = (conn.channel(1), conn.channel(2));
     let queue = unique("q");
-    ch.queue_declare(&queue).exclusive().arg("x-single-active-consumer", true).ok();
+    ch.queue_declare(&queue).scratch().arg("x-single-active-consumer", true).ok();
     ch.put(&queue, "got");
     assert_eq!(ch.pull_soon(&queue).text(), "got");
     ch.consume(&queue, "a").no_ack().ok();
@@ -351,11 +351,11 @@ fn a_redeclared_queue_has_no_old_messages_or_consumers() {
     let ch = conn.channel(1);
     let queue = unique("q");
     for round in 0..20 {
-        ch.queue_declare(&queue).exclusive().ok();
+        ch.queue_declare(&queue).scratch().ok();
         ch.put(&queue, "old");
         ch.put(&queue, "old too");
         ch.queue_delete(&queue).ok();
-        ch.queue_declare(&queue).exclusive().ok();
+        ch.queue_declare(&queue).scratch().ok();
         let tag = format!("t{round}");
         ch.consume(&queue, &tag).no_ack().ok();
         ch.put(&queue, &tag);

@@ -62,7 +62,7 @@ fn tenants_take_turns() {
 
 #[test]
 fn transactions_keep_the_order_of_a_tenant_after_a_crash() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -81,7 +81,7 @@ fn transactions_keep_the_order_of_a_tenant_after_a_crash() {
 
 #[test]
 fn no_tenant_of_300_waits_for_the_largest() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -127,9 +127,12 @@ fn a_tenant_occupies_a_limited_number_of_workers() {
     api.await_queue("q/messages?tenant=b", json!({"messages": [{"payload": "b1"}]}));
     broker.await_metric("warren_queue_tenants", 2);
     let metrics_as = |login, path| {
-        let request = ureq::get(format!("http://{}/metrics{path}", broker.metrics()));
-        let mut answer = request.header("authorization", login).call().expect("metrics");
-        answer.body_mut().read_to_string().expect("a text")
+        let of_node = |node: &Broker| {
+            let request = ureq::get(format!("http://{}/metrics{path}", node.metrics()));
+            let mut answer = request.header("authorization", login).call().expect("metrics");
+            answer.body_mut().read_to_string().expect("a text")
+        };
+        broker.nodes().map(of_node).collect::<String>()
     };
     assert!(!metrics_as("", "/detailed?family=queue_tenants").contains("tenant=\""), "names need a login");
     let metrics = |path| metrics_as(crate::support::http_api::GUEST, path);
@@ -179,7 +182,7 @@ fn groups_keep_their_order_within_tenants() {
 
 #[test]
 fn a_policy_waits_until_the_queue_is_empty() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     // Either tenant may have the first turn.
     let numbers = |words: Vec<String>| {
         for tenant in ['a', 'b'] {

@@ -127,7 +127,7 @@ fn the_next_single_active_consumer_continues_in_order() {
     let conn = Conn::open();
     let publisher = conn.channel(9);
     let queue = unique("q");
-    publisher.queue_declare(&queue).exclusive().arg("x-single-active-consumer", true).ok();
+    publisher.queue_declare(&queue).scratch().arg("x-single-active-consumer", true).ok();
     let channels: Vec<_> = (1..=4).map(|number| conn.channel(number)).collect();
     for (n, ch) in channels.iter().enumerate() {
         ch.qos(0, 3, false).ok();

@@ -69,7 +69,7 @@ fn a_group_waits_for_its_unacknowledged_message() {
 
 #[test]
 fn a_retry_delay_blocks_only_its_group_also_after_a_crash() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).arg("x-delayed-retry-type", "all").arg("x-delayed-retry-min", 600_000).ok();

@@ -5,7 +5,7 @@ use crate::support::wire::*;
 /// Declares an exclusive queue with this maximum priority and these arguments.
 fn declare_priority_queue(ch: Channel<'_>, max: i32, arguments: Table) -> String {
     let queue = unique("prio");
-    ch.queue_declare(&queue).exclusive().arg("x-max-priority", max).args(arguments).ok();
+    ch.queue_declare(&queue).scratch().arg("x-max-priority", max).args(arguments).ok();
     queue
 }
 
@@ -268,7 +268,7 @@ fn consume(conn: &Conn, expected: &[u32], redelivered: bool) {
 // behaviour 267
 #[test]
 fn a_large_backlog_is_delivered_by_priority_after_crashes_and_restarts() {
-    let Some(mut broker) = Broker::own_with(CONFIG) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(CONFIG)) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_declare("backlog").durable().arg("x-max-priority", 200).ok();
@@ -313,7 +313,7 @@ fn put_persistent(ch: Channel<'_>, body: &str, priority: u8) {
 
 #[test]
 fn quorum_queues_have_32_priorities_also_after_a_restart() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     for priorities in [[Some(0), Some(4), Some(31), None], [Some(9), Some(4), Some(200), Some(3)]] {
         let conn = broker.connect();
         let ch = conn.channel(1);

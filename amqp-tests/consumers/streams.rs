@@ -44,7 +44,7 @@ fn offsets(ch: Channel<'_>, count: usize) -> Vec<i64> {
 
 #[test]
 fn consumers_start_at_an_offset_or_a_time() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -82,7 +82,7 @@ fn consumers_start_at_an_offset_or_a_time() {
 
 #[test]
 fn offsets_begin_at_the_initial_offset() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     let first = (1 << 62) - 1;
@@ -106,7 +106,7 @@ fn offsets_begin_at_the_initial_offset() {
 
 #[test]
 fn all_messages_are_stored_and_delivered_as_published() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -141,7 +141,7 @@ fn all_messages_are_stored_and_delivered_as_published() {
 
 #[test]
 fn dead_letters_transactions_and_deduplication_work() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).arg("x-message-deduplication", true).ok();
@@ -212,7 +212,7 @@ fn filters_are_exact() {
 
 #[test]
 fn the_stored_offset_is_the_lowest_unacknowledged_one() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -272,7 +272,7 @@ fn a_named_consumer_skips_nothing_in_1000_kills() {
 
 #[test]
 fn a_stored_offset_after_a_failed_commit_skips_nothing_after_a_crash() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -296,7 +296,7 @@ fn a_stored_offset_after_a_failed_commit_skips_nothing_after_a_crash() {
 
 #[test]
 fn a_commit_stores_the_offset_together_with_its_results() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();
@@ -344,7 +344,7 @@ fn one_consumer_of_a_name_is_active() {
 
 #[test]
 fn slow_consumers_continue_at_the_oldest_retained_message() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     declare(ch).arg("x-max-length-bytes", 2_000_000).ok();
@@ -372,7 +372,7 @@ fn slow_consumers_continue_at_the_oldest_retained_message() {
 
 #[test]
 fn policies_apply_to_existing_messages() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     declare(ch).arg("x-max-age", "1Y").arg("x-max-length-bytes", 1).ok();

@@ -10,7 +10,7 @@ use crate::support::wire::*;
 /// Declares a queue with a dead-letter exchange and routing key, and further arguments.
 fn queue_with_dead_letters(ch: Channel<'_>, exchange: &str, key: Option<&str>, more: Table) -> String {
     let queue = unique("q");
-    let call = ch.queue_declare(&queue).exclusive().arg("x-dead-letter-exchange", exchange).args(more);
+    let call = ch.queue_declare(&queue).scratch().arg("x-dead-letter-exchange", exchange).args(more);
     match key {
         Some(key) => call.arg("x-dead-letter-routing-key", key).ok(),
         None => call.ok(),
@@ -166,7 +166,7 @@ fn a_cycle_with_a_rejection_continues_and_is_counted() {
     let ch = conn.channel(1);
     let (work, wait) = (unique("work"), unique("wait"));
     for (queue, next) in [(&work, &wait), (&wait, &work)] {
-        let call = ch.queue_declare(queue).exclusive();
+        let call = ch.queue_declare(queue).scratch();
         let call = call.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", next);
         if queue == &wait {
             call.arg("x-message-ttl", 30).ok()
@@ -193,7 +193,7 @@ fn a_cycle_of_expired_messages_ends() {
     let (one, two, own) = (unique("one"), unique("two"), unique("own"));
     for (queue, next) in [(&one, &two), (&two, &one), (&own, &own)] {
         ch.queue_declare(queue)
-            .exclusive()
+            .scratch()
             .arg("x-message-ttl", 30)
             .arg("x-dead-letter-exchange", "")
             .arg("x-dead-letter-routing-key", next)
@@ -223,9 +223,9 @@ fn a_cycle_ends_despite_an_earlier_rejection() {
     ch.queue_bind(&seen, &exchange, "").ok();
     let first = queue_with_dead_letters(ch, "", Some(&one), Table::new());
     let ttl = || table([("x-message-ttl", 30.into())]);
-    ch.queue_declare(&one).exclusive().args(ttl()).arg("x-dead-letter-exchange", &exchange).ok();
+    ch.queue_declare(&one).scratch().args(ttl()).arg("x-dead-letter-exchange", &exchange).ok();
     ch.queue_declare(&two)
-        .exclusive()
+        .scratch()
         .args(ttl())
         .arg("x-dead-letter-exchange", "")
         .arg("x-dead-letter-routing-key", &one)
@@ -488,7 +488,7 @@ fn full_queues_that_dead_letter_to_each_other_make_a_limited_number_of_copies() 
 
 #[test]
 fn copies_of_dead_letters_are_counted_across_restarts() {
-    let Some(mut broker) = Broker::own_with(FEW_COPIES) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(FEW_COPIES)) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     bind_queues(ch);

@@ -5,7 +5,7 @@ use crate::support::wire::*;
 /// Declares an exclusive queue with this limit.
 fn declare_with_limit(ch: Channel<'_>, limit: i32) -> String {
     let queue = unique("limit");
-    ch.queue_declare(&queue).exclusive().arg("x-delivery-limit", limit).ok();
+    ch.queue_declare(&queue).scratch().arg("x-delivery-limit", limit).ok();
     queue
 }
 
@@ -86,7 +86,7 @@ fn messages_over_the_limit_are_dead_lettered() {
     let ch = conn.channel(1);
     let (queue, target) = (unique("limit"), ch.temp_queue());
     ch.queue_declare(&queue)
-        .exclusive()
+        .scratch()
         .arg("x-delivery-limit", 2)
         .arg("x-dead-letter-exchange", "")
         .arg("x-dead-letter-routing-key", &target)
@@ -204,7 +204,7 @@ fn a_commit_to_a_full_queue_fails_no_delivery_but_a_mistake_does() {
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare_jobs(ch);
-    ch.queue_declare("full").exclusive().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
+    ch.queue_declare("full").scratch().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
     let worker = conn.channel(2);
     worker.tx_select().ok();
     worker.ack(take_jobs(worker)[0].tag).send();
@@ -288,17 +288,17 @@ fn the_limit_is_validated_and_compared() {
     );
     ch.open().ok();
     let queue = declare_with_limit(ch, 2);
-    ch.queue_declare(&queue).exclusive().arg("x-delivery-limit", 2).ok();
+    ch.queue_declare(&queue).scratch().arg("x-delivery-limit", 2).ok();
     let text = format!(
         "PRECONDITION_FAILED - inequivalent arg 'x-delivery-limit' for queue '{queue}' in vhost '/': received '3' but \
          current is '2'"
     );
-    ch.queue_declare(&queue).exclusive().arg("x-delivery-limit", 3).expect_close(406, (50, 10), &text);
+    ch.queue_declare(&queue).scratch().arg("x-delivery-limit", 3).expect_close(406, (50, 10), &text);
 }
 
 #[test]
 fn delivery_counts_survive_a_restart() {
-    let Some(mut broker) = Broker::with_small_log() else { return };
+    let Some(mut broker) = single_node(Broker::with_small_log) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_declare("q").durable().arg("x-delivery-limit", 7).ok();

@@ -4,7 +4,7 @@ use crate::support::wire::*;
 
 fn declare_limited(ch: Channel<'_>, limits: Table) -> String {
     let queue = unique("q");
-    ch.queue_declare(&queue).exclusive().args(limits).ok();
+    ch.queue_declare(&queue).scratch().args(limits).ok();
     queue
 }
 
@@ -129,7 +129,7 @@ fn dead_letters_do_not_circulate_between_full_queues() {
     let ch = conn.channel(1);
     let (one, two) = (unique("one"), unique("two"));
     for (queue, next) in [(&one, &two), (&two, &one)] {
-        let call = ch.queue_declare(queue).exclusive().arg("x-max-length", 1);
+        let call = ch.queue_declare(queue).scratch().arg("x-max-length", 1);
         call.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", next).ok();
     }
     (0..50).for_each(|n| ch.put(&one, n.to_string()));
@@ -299,7 +299,7 @@ fn the_limit_reached_first_applies() {
 // behaviours 129, 205, 207
 #[test]
 fn length_limits_apply_after_a_restart() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let (dropping, rejecting) = (unique("dropping"), unique("rejecting"));
     let conn = broker.connect();
     let ch = conn.channel(1);

@@ -138,10 +138,10 @@ fn deaths_that_a_client_sends_along_are_no_cycle() {
     let conn = Conn::open();
     let ch = conn.channel(1);
     let [work, dead, wait, next] = ["work", "dead", "wait", "next"].map(unique);
-    ch.queue_declare(&dead).exclusive().ok();
-    dead_lettering(ch, &work, &dead).exclusive().arg("x-max-length", 1).ok();
-    dead_lettering(ch, &wait, &next).exclusive().arg("x-message-ttl", 1).ok();
-    dead_lettering(ch, &next, &work).exclusive().arg("x-message-ttl", 1).ok();
+    ch.queue_declare(&dead).scratch().ok();
+    dead_lettering(ch, &work, &dead).scratch().arg("x-max-length", 1).ok();
+    dead_lettering(ch, &wait, &next).scratch().arg("x-message-ttl", 1).ok();
+    dead_lettering(ch, &next, &work).scratch().arg("x-message-ttl", 1).ok();
     ["first", "second"].iter().for_each(|body| ch.put(&work, body));
     let dead_letter = ch.pull_soon(&dead);
     assert_eq!(ch.pull_soon(&work).text(), "second");

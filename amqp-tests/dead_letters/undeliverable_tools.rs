@@ -207,7 +207,7 @@ fn users_see_and_change_only_messages_whose_source_they_may_read() {
 
 #[test]
 fn at_least_once_dead_letters_arrive_by_themselves_and_once_in_each_target() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     declare_at_least_once(conn.channel(1), "payments", "dead");
     reject(conn.channel(2), "payments", &["a", "b"]);

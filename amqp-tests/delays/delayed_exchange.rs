@@ -250,7 +250,7 @@ fn messages_from_other_exchanges_and_dead_letters_are_delayed_once() {
 
     let source = unique("q");
     ch.queue_declare(&source)
-        .exclusive()
+        .scratch()
         .args(table([
             ("x-dead-letter-exchange", (&exchange).into()),
             ("x-dead-letter-routing-key", "k".into()),
@@ -294,7 +294,7 @@ fn the_queue_of_delayed_messages_is_hidden() {
     ch.open().ok();
     ch.consume(&exchange, "t").expect_close(404, (60, 20), "NOT_FOUND - no queue...");
     ch.open().ok();
-    ch.queue_declare(&exchange).exclusive().ok();
+    ch.queue_declare(&exchange).scratch().ok();
     assert_eq!(ch.counts(&exchange), (0, 0), "a queue with the same name is independent");
 }
 
@@ -350,9 +350,11 @@ fn publish_delays(ch: Channel<'_>, exchange: &str, delays_ms: &[i32]) {
 
 #[test]
 fn a_hundred_thousand_delayed_messages_survive_a_kill() {
-    let Some(mut broker) = Broker::own_with(
-        "[memory]\nmessages_bytes = 16_777_216\n[storage]\nsegment_bytes = 4_194_304\nlog_bytes_max = 33_554_432\n",
-    ) else {
+    let Some(mut broker) = single_node(|| {
+        Broker::own_with(
+            "[memory]\nmessages_bytes = 16_777_216\n[storage]\nsegment_bytes = 4_194_304\nlog_bytes_max = 33_554_432\n",
+        )
+    }) else {
         return;
     };
     let (exchange, queue) = (unique("delayed"), unique("q"));
@@ -400,7 +402,7 @@ fn a_hundred_thousand_delayed_messages_survive_a_kill() {
 #[test]
 fn messages_that_may_have_left_before_a_crash_are_marked_as_redelivered() {
     for is_crash in [true, false] {
-        let Some(mut broker) = Broker::own() else { return };
+        let Some(mut broker) = single_node(Broker::own) else { return };
         let conn = broker.connect();
         let ch = conn.channel(1);
         ch.exchange_declare("later", "x-delayed-message").durable().arg("x-delayed-type", "fanout").ok();

@@ -266,7 +266,7 @@ fn release_ends_retry_delays() {
 
 #[test]
 fn changes_of_messages_on_disk_survive_kills() {
-    let Some((mut broker, conn, _)) = start() else { return };
+    let Some((mut broker, conn, _)) = single_node(start) else { return };
     all_acked(&conn, 0..4000, |ch, id| delay(ch, id, HOUR_MS, &format!("{id:1024}")));
     for round in 0..2 {
         let conn = broker.connect();

@@ -9,7 +9,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(2);
 
 fn ttl_queue(ch: Channel<'_>, ttl_ms: i32) -> String {
     let queue = unique("q");
-    ch.queue_declare(&queue).exclusive().arg("x-message-ttl", ttl_ms).ok();
+    ch.queue_declare(&queue).scratch().arg("x-message-ttl", ttl_ms).ok();
     queue
 }
 
@@ -17,7 +17,7 @@ fn ttl_queue(ch: Channel<'_>, ttl_ms: i32) -> String {
 fn delay_queue(ch: Channel<'_>, target: &str) -> String {
     let queue = unique("q");
     ch.queue_declare(&queue)
-        .exclusive()
+        .scratch()
         .arg("x-dead-letter-exchange", "")
         .arg("x-dead-letter-routing-key", target)
         .ok();
@@ -198,7 +198,7 @@ fn the_ttl_starts_again_in_each_queue() {
     let [second, first] = [(); 2].map(|()| unique("q"));
     for (queue, next) in [(&second, &target), (&first, &second)] {
         ch.queue_declare(queue)
-            .exclusive()
+            .scratch()
             .arg("x-message-ttl", 200)
             .arg("x-dead-letter-exchange", "")
             .arg("x-dead-letter-routing-key", next)

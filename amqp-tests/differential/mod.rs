@@ -29,6 +29,7 @@ use player::play;
 use rabbitmq::RabbitMq;
 use script::{Group, Script};
 
+use crate::support::through_cluster;
 use crate::support::wire::Broker;
 
 /// Brokers used in parallel.
@@ -61,7 +62,10 @@ fn compare(broker: &Broker, title: &str, script: &Script, listed: &[Difference])
     let difference = listed.iter().find(|difference| difference.title == title);
     let expected = difference
         .map_or_else(|| recorded.clone(), |difference| difference.expected_answers(script, &mut problems));
-    let answers = play(broker.address(), script, Some(&expected));
+    // The scripts of the group `queue` test exclusive queues. The others use them only because they clean up after themselves.
+    let is_replicated = through_cluster::is_enabled() && !title.starts_with("queue: ");
+    let played = if is_replicated { &with_durable_queues(script) } else { script };
+    let answers = play(broker.address(), played, Some(&expected));
     if answers != expected {
         let problem = match difference {
             None => "unlisted difference",
@@ -71,6 +75,17 @@ fn compare(broker: &Broker, title: &str, script: &Script, listed: &[Difference])
         problems.push(format!("{problem}:\n{}", report(title, script, &answers)));
     }
     problems
+}
+
+/// Returns the script with durable queues instead of exclusive ones, which in a cluster would be on the client's node.
+fn with_durable_queues(script: &Script) -> Script {
+    let mut script = script.clone();
+    // A queue that is both durable and exclusive is so on purpose.
+    let is_scratch = |line: &str| line.contains("queue.declare") && !line.contains("durable=true");
+    for step in script.steps.iter_mut().filter(|step| is_scratch(&step.line)) {
+        step.line = step.line.replace("exclusive=true", "durable=true");
+    }
+    script
 }
 
 /// Returns duplicate titles of scripts, and differences without a script or a reason.

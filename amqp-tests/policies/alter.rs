@@ -17,7 +17,7 @@ fn accepts_ttl(broker: &Broker, ttl_ms: i32) -> bool {
 
 #[test]
 fn an_altered_queue_keeps_its_messages_and_accepts_both_declarations() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     broker.log_info();
     let conn = broker.connect();
     let (ch, events) = (confirming(&conn, 1), conn.channel(2));

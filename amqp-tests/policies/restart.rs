@@ -7,7 +7,7 @@ use crate::support::waiting::confirming;
 use crate::support::wire::*;
 
 fn check_settings_survive(end: fn(&mut Broker)) {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     broker.connect().channel(1).queue_declare("q").durable().ok();
     set_policy(&broker, "^q$", json!({"max-length": 2, "overflow": "reject-publish"}));
     put(&broker, "/policies/%2F/deleted", json!({"pattern": "", "definition": {"max-length": 1}}));

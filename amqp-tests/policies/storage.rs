@@ -95,7 +95,7 @@ fn jobs_cannot_store_copies_for_full_queues_without_end() {
 
 #[test]
 fn a_full_vhost_refuses_new_messages_on_every_way_and_lets_the_others_leave() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = confirming(&conn, 1);
     put(&broker, LIMIT, json!({"value": 50_000}));

@@ -53,7 +53,7 @@ fn publishes_that_follow_an_error_of_the_connection_are_counted() {
 // behaviour 426
 #[test]
 fn a_return_to_a_closed_socket_costs_none_of_the_later_publishes() {
-    let Some(broker) = Broker::own() else { return };
+    let Some(broker) = single_node(Broker::own) else { return };
     let (conn, leaving) = (broker.connect(), broker.connect());
     let (ch, own) = (conn.channel(1), leaving.channel(1));
     ch.queue_declare("q").ok();

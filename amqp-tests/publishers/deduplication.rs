@@ -12,7 +12,7 @@ const HEADER: &str = "x-deduplication-header";
 /// Declares a queue with deduplication and these further arguments, and turns on confirms.
 fn declare_queue(ch: Channel<'_>, arguments: Table) -> String {
     let queue = unique("dedup");
-    ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).args(arguments).ok();
+    ch.queue_declare(&queue).scratch().arg("x-message-deduplication", true).args(arguments).ok();
     ch.confirm_select().ok();
     queue
 }
@@ -50,7 +50,7 @@ fn a_queue_accepts_the_id_of_a_settled_message() {
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = unique("dedup");
-    let declare = ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true);
+    let declare = ch.queue_declare(&queue).scratch().arg("x-message-deduplication", true);
     declare.arg("x-dead-letter-exchange", "").arg("x-dead-letter-routing-key", "nowhere").ok();
     let publish = |body: &str| ch.publish("", &queue, body).header(HEADER, "customer-17");
     publish("0").send();
@@ -75,7 +75,7 @@ fn a_queue_with_a_cache_size_remembers_consumed_messages() {
     let ch = conn.channel(1);
     for arguments in [argument("x-cache-size", 9), argument("x-cache-ttl", 60_000)] {
         let queue = unique("dedup");
-        ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).args(arguments).ok();
+        ch.queue_declare(&queue).scratch().arg("x-message-deduplication", true).args(arguments).ok();
         let put = |id: &str| ch.publish("", &queue, id).header(HEADER, id).send();
         put("a");
         assert_eq!(ch.pull_all(&queue), ["a"]);
@@ -196,9 +196,9 @@ fn invalid_arguments_are_rejected_by_name() {
         ch.queue_declare(&queue).arg(name, value).expect_close(406, (50, 10), &text);
         ch.open().ok();
     }
-    ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).arg("x-cache-size", 5).ok();
+    ch.queue_declare(&queue).scratch().arg("x-message-deduplication", true).arg("x-cache-size", 5).ok();
     let other =
-        ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).arg("x-cache-size", 6);
+        ch.queue_declare(&queue).scratch().arg("x-message-deduplication", true).arg("x-cache-size", 6);
     other.expect_close(406, (50, 10), "PRECONDITION_FAILED - inequivalent arg 'x-cache-size' for queue ...");
 }
 
@@ -247,13 +247,13 @@ fn dead_letters_that_return_are_not_duplicates() {
     let ch = conn.channel(1);
     let (work, wait) = (unique("work"), unique("wait"));
     ch.queue_declare(&work)
-        .exclusive()
+        .scratch()
         .arg("x-message-deduplication", true)
         .arg("x-dead-letter-exchange", "")
         .arg("x-dead-letter-routing-key", &*wait)
         .ok();
     ch.queue_declare(&wait)
-        .exclusive()
+        .scratch()
         .arg("x-message-ttl", 20)
         .arg("x-dead-letter-exchange", "")
         .arg("x-dead-letter-routing-key", &*work)
@@ -274,7 +274,7 @@ fn purged_messages_can_be_published_again() {
     let conn = Conn::open();
     let ch = conn.channel(1);
     let queue = unique("dedup");
-    ch.queue_declare(&queue).exclusive().arg("x-message-deduplication", true).ok();
+    ch.queue_declare(&queue).scratch().arg("x-message-deduplication", true).ok();
     for _ in 0..2 {
         ch.publish("", &queue, "m").header(HEADER, "id").send();
         ch.await_ready(&queue, 1);
@@ -317,7 +317,7 @@ fn declare_durable_queue(ch: Channel<'_>) -> &'static str {
 
 #[test]
 fn ids_of_confirmed_messages_survive_kills_stops_and_checkpoints() {
-    let Some(mut broker) = Broker::with_small_log() else { return };
+    let Some(mut broker) = single_node(Broker::with_small_log) else { return };
     let mut sent = 0;
     for (round, (is_pressed, is_killed)) in
         [(false, true), (true, true), (false, false), (true, false), (false, true)].into_iter().enumerate()
@@ -354,7 +354,7 @@ fn ids_of_confirmed_messages_survive_kills_stops_and_checkpoints() {
 
 #[test]
 fn ids_of_queued_messages_survive_kills_and_checkpoints() {
-    let Some(mut broker) = Broker::with_small_log() else { return };
+    let Some(mut broker) = single_node(Broker::with_small_log) else { return };
     for is_pressed in [false, true, false] {
         {
             let conn = broker.connect();
@@ -386,7 +386,7 @@ fn ids_of_queued_messages_survive_kills_and_checkpoints() {
 
 #[test]
 fn transient_messages_can_be_published_again_after_a_restart() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     for _ in 0..2 {
         let conn = broker.connect();
         let ch = conn.channel(1);
@@ -405,7 +405,7 @@ fn transient_messages_can_be_published_again_after_a_restart() {
 // A publisher repeats each message until it is confirmed, while the broker is killed several times.
 #[test]
 fn confirmed_messages_are_neither_lost_nor_duplicated_by_kills() {
-    let Some(mut broker) = Broker::with_small_log() else { return };
+    let Some(mut broker) = single_node(Broker::with_small_log) else { return };
     let setup = broker.connect();
     let queue = declare_durable_queue(setup.channel(1));
     let address = broker.address().to_owned();

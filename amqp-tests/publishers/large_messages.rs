@@ -49,7 +49,7 @@ fn number_of(d: &Delivery, length: usize) -> u32 {
 #[test]
 fn a_large_message_is_held_in_memory_once() {
     const LENGTH: usize = 128 * MIB;
-    let Some(broker) = Broker::own() else { return };
+    let Some(broker) = single_node(Broker::own) else { return };
     let (conn, other) = (broker.connect(), broker.connect());
     let (ch, theirs) = (conn.channel(1), other.channel(1));
     ch.queue_declare("q").durable().ok();
@@ -80,7 +80,7 @@ fn disk_bytes(dir: &Path, counted: &mut BTreeSet<u64>) -> u64 {
 // The log writes a large body before its queue has decided about it.
 #[test]
 fn large_messages_that_are_refused_again_and_again_are_not_written() {
-    let Some(broker) = Broker::own() else { return };
+    let Some(broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     ch.queue_declare("q").durable().arg("x-max-length", 0).arg("x-overflow", "reject-publish").ok();
@@ -109,7 +109,7 @@ fn a_large_dead_letter_for_many_queues_is_stored_once() {
 fn check_stored_once(exchange: &str, routing_key: &str) {
     const QUEUES: u8 = 40;
     const MESSAGES: u8 = 3;
-    let Some(mut broker) = Broker::with_small_log() else { return };
+    let Some(mut broker) = single_node(Broker::with_small_log) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     let queue = |n: u8| format!("q{n}");
@@ -168,7 +168,7 @@ fn publishers_of_large_messages_take_turns() {
     const LENGTH: usize = 24 * MIB;
     const PUBLISHERS: u32 = 8;
     let config = "[memory]\nmessages_bytes = 50331648\nlarge_messages_bytes = 8388608\n";
-    let Some(broker) = Broker::own_with(config) else { return };
+    let Some(broker) = single_node(|| Broker::own_with(config)) else { return };
     for durable in [false, true] {
         let conn = broker.connect();
         let ch = conn.channel(1);
@@ -301,7 +301,7 @@ fn large_messages_survive_a_kill() {
     const LENGTH: usize = 6 * MIB;
     let config =
         "[memory]\nmessages_bytes = 1048576\n[storage]\nsegment_bytes = 4194304\nlog_bytes_max = 8388608\n";
-    let Some(mut broker) = Broker::own_with(config) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(config)) else { return };
     {
         let conn = broker.connect();
         let ch = conn.channel(1);

@@ -64,7 +64,7 @@ fn messages_with_invalid_headers_are_accepted() {
 
 #[test]
 fn only_numbers_that_were_received_before_are_dropped() {
-    let Some(mut broker) = Broker::own_with(SMALL_NODE) else { return };
+    let Some(mut broker) = single_node(|| Broker::own_with(SMALL_NODE)) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let ch = conn.channel(1);
     ch.queue_declare("q").durable().ok();
@@ -94,7 +94,7 @@ fn only_numbers_that_were_received_before_are_dropped() {
 
 #[test]
 fn a_commit_that_is_repeated_after_a_crash_is_dropped() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let conn = broker.connect();
     let ch = conn.channel(1);
     declare(ch).ok();

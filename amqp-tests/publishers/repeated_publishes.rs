@@ -76,7 +76,7 @@ fn topology_changes_of_another_connection_affect_the_next_publish() {
         put('d'); // unroutable
         ch.sync();
         // Another queue of the same name, and one that is bound through a second exchange.
-        other.queue_declare(&second).exclusive().ok();
+        other.queue_declare(&second).scratch().ok();
         other.queue_bind(&second, "amq.fanout", "").ok();
         other.exchange_bind("amq.fanout", &exchange, "k").ok();
         put('e');
@@ -395,7 +395,7 @@ fn repeated_publishes_expire_by_their_own_arrival_time() {
     let conn = broker.connect();
     let ch = conn.channel(1);
     let queue = unique("ttl");
-    ch.queue_declare(&queue).exclusive().arg("x-message-ttl", 200_000).ok();
+    ch.queue_declare(&queue).scratch().arg("x-message-ttl", 200_000).ok();
     conn.raw(&publish_three(ch, "", &queue, 'a'));
     broker.advance(100_000);
     conn.raw(&publish_three(ch, "", &queue, 'b'));

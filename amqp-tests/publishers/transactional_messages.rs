@@ -102,7 +102,7 @@ fn a_half_message_is_recognised_among_similar_publishes() {
 
 #[test]
 fn the_first_resolution_is_final_also_after_kills() {
-    let Some((mut broker, conn, _)) = start(HOUR_MS, HOUR_MS) else { return };
+    let Some((mut broker, conn, _)) = single_node(|| start(HOUR_MS, HOUR_MS)) else { return };
     let ch = confirming(&conn, 1);
     for action in ["commit", "rollback"] {
         all_acked(&conn, 0..3, |ch, body| prepare(ch, action, body));
@@ -184,7 +184,7 @@ fn invalid_arguments_and_headers_close_the_channel() {
 
 #[test]
 fn a_check_is_a_copy_of_the_half_message_and_its_count_survives_a_kill() {
-    let Some((mut broker, conn, _)) = start(200, HOUR_MS) else { return };
+    let Some((mut broker, conn, _)) = single_node(|| start(200, HOUR_MS)) else { return };
     let (ch, sent) = (confirming(&conn, 1), Instant::now());
     let props = Props { message_id: Some("m".into()), ..Props::default() };
     acked(
@@ -216,7 +216,7 @@ fn a_check_is_a_copy_of_the_half_message_and_its_count_survives_a_kill() {
 
 #[test]
 fn a_message_is_in_doubt_after_15_checks() {
-    let Some((mut broker, conn, api)) = start(10, 20) else { return };
+    let Some((mut broker, conn, api)) = single_node(|| start(10, 20)) else { return };
     let ch = confirming(&conn, 1);
     ch.queue_delete("checks").ok();
     ch.queue_declare("checks").arg("x-dead-letter-exchange", "amq.fanout").ok();
@@ -352,7 +352,7 @@ fn half_messages_keep_their_exchange_in_use_and_are_deleted_with_it() {
 
 #[test]
 fn a_policy_enables_and_disables_transactions() {
-    let Some(mut broker) = Broker::with_small_log() else { return };
+    let Some(mut broker) = single_node(Broker::with_small_log) else { return };
     let (conn, api) = (broker.connect(), HttpApi::of(&broker));
     let (ch, exchanges) = (confirming(&conn, 1), ["amq.direct", "before", "after"]);
     ch.queue_declare("checks").ok();
@@ -390,7 +390,7 @@ fn a_policy_enables_and_disables_transactions() {
 
 #[test]
 fn a_memory_alarm_blocks_half_messages_but_no_resolutions() {
-    let Some((broker, conn, api)) = start(HOUR_MS, HOUR_MS) else { return };
+    let Some((broker, conn, api)) = single_node(|| start(HOUR_MS, HOUR_MS)) else { return };
     all_acked(&conn, 0..1000, |ch, id| prepare(ch, id, &format!("{id:4096}")));
     broker.rewrite_config(&format!("{SMALL_LIMITS}limit_bytes = 1\n"));
     broker.signal("HUP");
@@ -422,7 +422,7 @@ fn a_memory_alarm_blocks_half_messages_but_no_resolutions() {
 #[test]
 fn half_messages_on_disk_survive_kills_and_arrive_once() {
     const COUNT: usize = 20_000;
-    let Some((mut broker, conn, _)) = start(HOUR_MS, HOUR_MS) else { return };
+    let Some((mut broker, conn, _)) = single_node(|| start(HOUR_MS, HOUR_MS)) else { return };
     all_acked(&conn, 0..COUNT, |ch, id| prepare(ch, id, &format!("{id:200}")));
     let ch = conn.channel(1);
     (0..COUNT / 2).for_each(|number| resolve(ch, "commit", &number.to_string()).send());

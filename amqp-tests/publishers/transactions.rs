@@ -143,7 +143,7 @@ fn rejects_take_effect_at_the_commit() {
     let (ch, other) = open_channels(&conn);
     let (target, queue) = (ch.temp_queue(), unique("q"));
     ch.queue_declare(&queue)
-        .exclusive()
+        .scratch()
         .arg("x-dead-letter-exchange", "")
         .arg("x-dead-letter-routing-key", &target)
         .ok();
@@ -348,7 +348,7 @@ fn a_full_queue_fails_the_whole_commit() {
     let conn = Conn::open();
     let (ch, other) = open_channels(&conn);
     let (full, free) = (unique("full"), ch.temp_queue());
-    other.queue_declare(&full).exclusive().arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
+    other.queue_declare(&full).scratch().arg("x-max-length", 1).arg("x-overflow", "reject-publish").ok();
     let (source, tags) = fetch(ch, &["m"]);
     ch.put(&free, "a");
     ch.put(&full, "b");
@@ -418,7 +418,7 @@ fn the_ttl_of_a_message_starts_at_the_commit() {
     let conn = broker.connect();
     let (ch, other) = open_channels(&conn);
     let queue = unique("q");
-    other.queue_declare(&queue).exclusive().arg("x-message-ttl", 40_000).ok();
+    other.queue_declare(&queue).scratch().arg("x-message-ttl", 40_000).ok();
     ch.put(&queue, "a");
     ch.publish("", &queue, "b").expiration("40000").send();
     broker.advance(50_000);
@@ -473,7 +473,7 @@ fn priorities_and_delays_apply_in_transactions() {
     let conn = broker.connect();
     let (ch, other) = open_channels(&conn);
     let (queue, exchange) = (unique("q"), unique("x"));
-    other.queue_declare(&queue).exclusive().arg("x-max-priority", 9).ok();
+    other.queue_declare(&queue).scratch().arg("x-max-priority", 9).ok();
     other.exchange_declare(&exchange, "x-delayed-message").arg("x-delayed-type", "fanout").ok();
     other.queue_bind(&queue, &exchange, "").ok();
     ch.publish(&exchange, "", "late").header("x-delay", 300_000).send();

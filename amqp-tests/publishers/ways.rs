@@ -1,5 +1,5 @@
 //! The ways into a queue. Each cell of the table in `docs/reference/ways-into-a-queue.md` is a test, which
-//! takes the expected result from that page. The unit tests of the queue have the row for migrations, which need a cluster.
+//! takes the expected result from that page.
 
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 //! the test.
 //!
 //! With `WARREN_TEST_ADDR` the tests use a running broker, for instance RabbitMQ, and skip tests that restart
-//! it. `WARREN_TEST_BIN` selects another program to start.
+//! it. `WARREN_TEST_BIN` selects another program to start. For `WARREN_TEST_CLUSTER`, see [`through_cluster`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,10 +19,11 @@ pub(crate) use warren_test_support::program;
 
 use super::conn::{Conn, Dial};
 use super::http_api::HttpApi;
+use super::through_cluster;
 use super::wait::eventually;
 
 const STARTUP: Duration = Duration::from_secs(60);
-const ANY_PORT: &str = "127.0.0.1:0";
+pub(super) const ANY_PORT: &str = "127.0.0.1:0";
 
 /// Sends a signal by its name, such as `HUP`. After `STOP` it waits until the process has stopped, where `/proc` shows that.
 ///
@@ -52,6 +53,8 @@ pub(crate) struct Broker {
     dir: TempDir,
     /// See [`reserve_port`].
     _ports: Vec<TcpSocket>,
+    /// The other nodes, if the broker is a cluster.
+    peers: Vec<Self>,
 }
 
 /// The addresses on which a broker listens.
@@ -94,7 +97,8 @@ impl Broker {
 
     /// Like [`Self::temporary`], with this text in the configuration file.
     pub(crate) fn temporary_with(config: &str) -> Option<Self> {
-        Self::may_start().then(|| {
+        // A cluster has no test clock.
+        (!through_cluster::is_enabled() && Self::may_start()).then(|| {
             let dir = TempDir::with_prefix("warren-test-").expect("a temporary directory");
             let (file, log) = (dir.path().join("warren.toml"), dir.path().join("log"));
             std::fs::write(&file, config).expect("a configuration file");
@@ -121,7 +125,14 @@ impl Broker {
                 .into(),
                 ..Addresses::default()
             };
-            Self { watchdog: watch(child.id(), &dir), child, addresses, dir, _ports: Vec::new() }
+            Self {
+                watchdog: watch(child.id(), &dir),
+                child,
+                addresses,
+                dir,
+                _ports: Vec::new(),
+                peers: Vec::new(),
+            }
         })
     }
 
@@ -177,8 +188,14 @@ impl Broker {
         &self.addresses.additional
     }
 
-    /// Returns the value of a metric. If it has labels and `name` has none, that is its first sample.
+    /// Returns the value of a metric. If it has labels and `name` has none, that is its first sample. For a cluster it is
+    /// the sum over the nodes.
     pub(crate) fn metric(&self, name: &str) -> u64 {
+        let values = self.nodes().filter_map(|node| node.own_metric(name));
+        values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no metric {name}"))
+    }
+
+    fn own_metric(&self, name: &str) -> Option<u64> {
         let mut answer = ureq::get(format!("http://{}/metrics", self.metrics())).call().expect("metrics");
         let text = answer.body_mut().read_to_string().expect("a text");
         let sample = |line: &str| {
@@ -186,7 +203,7 @@ impl Broker {
             (sample == name || sample.split('{').next() == Some(name))
                 .then(|| value.parse().expect("a whole number"))
         };
-        text.lines().find_map(sample).unwrap_or_else(|| panic!("no metric {name}"))
+        text.lines().find_map(sample)
     }
 
     /// Returns the address for AMQP over TLS.
@@ -211,15 +228,18 @@ impl Broker {
         })
     }
 
-    /// Returns the log as far as it is written.
+    /// Returns the logs of all nodes as far as they are written.
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).expect("a log file")
+        self.nodes()
+            .map(|node| std::fs::read_to_string(node.dir.path().join("log")).expect("a log file"))
+            .collect()
     }
 
     /// Logs all events from now on, not only warnings.
     pub(crate) fn log_info(&self) {
         let (status, body) = HttpApi::of(self).put("/log-level", &serde_json::json!({ "filter": "info" }));
         assert!((200..300).contains(&status), "{status}: {body}");
+        self.peers.iter().for_each(Self::log_info);
     }
 
     /// Replaces the configuration file; takes effect after a restart or SIGHUP.
@@ -234,11 +254,13 @@ impl Broker {
 
     /// Returns the data directory.
     pub(crate) fn data_dir(&self) -> PathBuf {
+        self.assert_single_node();
         self.dir.path().join("data")
     }
 
     /// Returns the process ID.
     pub(crate) fn pid(&self) -> u32 {
+        self.assert_single_node();
         self.child.id()
     }
 
@@ -276,6 +298,7 @@ impl Broker {
 
     /// Kills the process as `kill -9` does.
     pub(crate) fn kill(&mut self) {
+        self.assert_single_node();
         self.child.kill().expect("the broker can be killed");
         self.child.wait().expect("the broker ends");
     }
@@ -287,6 +310,7 @@ impl Broker {
 
     /// Sends a signal by its name, such as `HUP`.
     pub(crate) fn signal(&self, name: &str) {
+        self.assert_single_node();
         send_signal(&self.child, name);
     }
 
@@ -339,10 +363,25 @@ impl Broker {
     }
 
     fn start_at(bind: &str, config: &str) -> Self {
-        Self::start_command(Command::new(program()), bind, config)
+        if !through_cluster::is_enabled() {
+            return Self::start_command(Command::new(program()), bind, config);
+        }
+        let (mut broker, peers) = through_cluster::start(bind, config);
+        broker.peers = peers;
+        broker
     }
 
-    fn start_command(command: Command, bind: &str, config: &str) -> Self {
+    /// Returns this node, and the others if the broker is a cluster.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.peers)
+    }
+
+    #[track_caller]
+    fn assert_single_node(&self) {
+        assert!(self.peers.is_empty(), "this test is about one process: start its broker in `single_node`");
+    }
+
+    pub(super) fn start_command(command: Command, bind: &str, config: &str) -> Self {
         let dir = TempDir::with_prefix("warren-test-").expect("a temporary directory");
         std::fs::write(dir.path().join("warren.toml"), config).expect("a configuration file");
         let mut ports = Vec::new();
@@ -351,7 +390,7 @@ impl Broker {
         let (child, addresses) =
             spawn(command, &dir, &Addresses { amqp, management, metrics, ..Addresses::default() });
         let watchdog = watch(child.id(), &dir);
-        Self { child, watchdog, addresses, dir, _ports: ports }
+        Self { child, watchdog, addresses, dir, _ports: ports, peers: Vec::new() }
     }
 }
 
@@ -359,7 +398,7 @@ impl Broker {
 ///
 /// While a broker is restarted, the system could give its ports to a broker or a client of another test. It does not
 /// while any socket is bound to them. Only Linux lets the broker bind a port as well, as long as the socket does not listen.
-fn reserve_port(bind: &str, ports: &mut Vec<TcpSocket>) -> String {
+pub(super) fn reserve_port(bind: &str, ports: &mut Vec<TcpSocket>) -> String {
     if bind != ANY_PORT || !cfg!(target_os = "linux") {
         return bind.to_owned();
     }

@@ -55,6 +55,12 @@ impl<'c> Call<'c> {
         self.flag("exclusive")
     }
 
+    /// Declares a queue of which the test does not care where it is or when it ends. It is exclusive, so that it cleans up
+    /// after itself. In a cluster an exclusive queue would be on the client's node, so there it is durable instead.
+    pub(crate) fn scratch(self) -> Self {
+        if super::through_cluster::is_enabled() { self.durable() } else { self.exclusive() }
+    }
+
     pub(crate) fn auto_delete(self) -> Self {
         self.flag("auto_delete")
     }

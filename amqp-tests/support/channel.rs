@@ -25,8 +25,15 @@ impl<'c> Channel<'c> {
         self.sync();
     }
 
-    /// Declares an exclusive queue with a unique name.
+    /// Declares a [scratch](super::call::Call::scratch) queue with a unique name.
     pub(crate) fn temp_queue(self) -> String {
+        let name = unique("q");
+        self.queue_declare(&name).scratch().ok();
+        name
+    }
+
+    /// Declares an exclusive queue with a unique name.
+    pub(crate) fn exclusive_queue(self) -> String {
         let name = unique("q");
         self.queue_declare(&name).exclusive().ok();
         name

@@ -21,6 +21,7 @@ pub(crate) mod publish;
 pub(crate) mod request;
 pub(crate) mod setup;
 pub(crate) mod stomp;
+pub(crate) mod through_cluster;
 pub(crate) mod tunnel;
 pub(crate) mod wait;
 pub(crate) mod waiting;
@@ -43,5 +44,6 @@ pub(crate) mod wire {
     pub(crate) use super::event::{Confirm, Delivery, Event};
     pub(crate) use super::http_api::HttpApi;
     pub(crate) use super::props::Props;
+    pub(crate) use super::through_cluster::single_node;
     pub(crate) use super::wait::{assert_punctual, eventually, is_long, scaled, unique};
 }

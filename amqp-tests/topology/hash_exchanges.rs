@@ -204,7 +204,7 @@ fn invalid_bindings_and_arguments_of_hash_exchanges_are_refused() {
 
 #[test]
 fn keys_keep_their_queue_after_a_restart() {
-    let Some(mut broker) = Broker::own() else { return };
+    let Some(mut broker) = single_node(Broker::own) else { return };
     let kinds =
         [("x-consistent-hash", "5"), ("x-modulus-hash", ""), ("x-random", ""), ("x-local-random", "")];
     let queues = |kind: &str| ["a", "b", "c"].map(|name| format!("{kind} {name}"));

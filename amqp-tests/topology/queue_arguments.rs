@@ -36,7 +36,7 @@ fn redeclaring_with_different_properties_is_refused() {
 fn redeclaring_ignores_unknown_arguments() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let (with, without) = (unique("q"), ch.temp_queue());
+    let (with, without) = (unique("q"), ch.exclusive_queue());
     ch.queue_declare(&with).exclusive().arg("x-message-ttl", 1000).ok();
     ch.queue_declare(&with).exclusive().arg("x-message-ttl", Value::I64(1000)).arg("x-nonsense", 1).ok();
     ch.queue_declare(&with).exclusive().arg("x-message-ttl", Value::I16(1000)).ok();
@@ -140,7 +140,7 @@ fn valid_and_unknown_arguments_are_accepted() {
 fn queues_without_a_type_are_classic_queues() {
     let conn = Conn::open();
     let ch = conn.channel(1);
-    let queue = ch.temp_queue();
+    let queue = ch.exclusive_queue();
     ch.queue_declare(&queue).exclusive().arg("x-queue-type", "classic").ok();
 }
 

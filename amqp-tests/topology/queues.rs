@@ -109,7 +109,7 @@ fn declare_ok_counts_ready_messages_and_consumers() {
     ch.queue_purge(&queue).ok();
     ch.consume(&queue, "a").ok();
     ch.consume(&queue, "b").ok();
-    assert_eq!(ch.queue_declare(&queue).exclusive().ok().declare_ok(), (queue, 0, 2));
+    assert_eq!(ch.queue_declare(&queue).scratch().ok().declare_ok(), (queue, 0, 2));
 }
 
 // behaviours 96, 97
@@ -117,7 +117,7 @@ fn declare_ok_counts_ready_messages_and_consumers() {
 fn an_exclusive_queue_is_locked_to_its_connection() {
     let owner = Conn::open();
     let ch = owner.channel(1);
-    let name = ch.temp_queue();
+    let name = ch.exclusive_queue();
     let other = Conn::open();
     let text = locked(&name);
     other.channel(1).queue_declare(&name).expect_close(405, (50, 10), &text);
@@ -160,7 +160,7 @@ fn redeclaring_an_exclusive_queue_ignores_durable() {
 #[test]
 fn an_exclusive_queue_is_deleted_when_its_connection_is_lost() {
     let owner = Conn::open();
-    let name = owner.channel(1).temp_queue();
+    let name = owner.channel(1).exclusive_queue();
     owner.abort();
     let other = Conn::open();
     let ch = other.channel(1);
@@ -408,8 +408,11 @@ fn a_thousand_queues_can_be_declared_bound_and_deleted() {
         ch.queue_declare(&name).exclusive().nowait().send();
         ch.queue_bind(&name, "amq.topic", &format!("{stem}.{n}.#")).nowait().send();
         ch.publish("amq.topic", &format!("{stem}.{n}.x"), "m").mandatory().send();
+        // A cluster syncs each declaration, so all of them together could outlast the time limit of one response.
+        if n % 100 == 99 {
+            ch.sync();
+        }
     }
-    ch.sync();
     for n in 0..1000 {
         assert_eq!(ch.queue_delete(&format!("{stem}-{n}")).ok().count(), 1);
     }
