@@ -117,7 +117,8 @@ def stage_incidents(stage):
     stage.feed("imports", 0.5)
 
     channel.exchange_declare("failures", "direct")
-    stage.queue("notices", {"x-dead-letter-exchange": "failures"})
+    # Not durable, because a replicated queue stores even transient messages, and their dead letters would be kept.
+    channel.queue_declare("notices", arguments={"x-dead-letter-exchange": "failures"})
     stage.queue("notices.dead")
     channel.queue_bind("notices.dead", "failures", "dead")
     stage.repeat("expires", 1, lambda it: it.basic_publish("", "notices", b"", pika.BasicProperties(expiration="0")))
