@@ -38,7 +38,7 @@ pub enum Rescue {
     Replica { group: GroupId, log_end: (u64, u64), image: ShardImage, on_saved: OnSaved },
     /// The records of the messages in the entries that a leader replaces.
     Replaced { group: GroupId, records: BTreeMap<QueueId, Vec<Bytes>>, on_saved: OnSaved },
-    /// The durable queues without replicas.
+    /// The durable queues of this node that a conversion has not replicated yet.
     LocalQueues,
 }
 

@@ -40,15 +40,6 @@ pub struct QueuePublishes {
     pub batch: Batch,
 }
 
-impl QueuePublishes {
-    /// Adds later messages for the same queue.
-    pub fn append(&mut self, later: &Self) {
-        let (one, other) = (&self.batch, &later.batch);
-        let records = [&one.records[..], &other.records].concat();
-        self.batch = Batch::new(records, one.count + other.count, one.persistent + other.persistent);
-    }
-}
-
 /// Publishes of a transaction at its commit.
 #[derive(Debug, Default)]
 pub struct TransactionContent {

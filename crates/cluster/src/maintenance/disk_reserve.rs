@@ -46,10 +46,15 @@ pub fn reserved_bytes(config: &Config) -> u64 {
     fs::metadata(path(config)).map_or(0, |file| file.len())
 }
 
+/// Deletes the reserve, if there is one. Returns whether there was.
+pub fn release(config: &Config) -> bool {
+    fs::remove_file(path(config)).is_ok()
+}
+
 /// Deletes the reserve if a start would lack room. Must precede the writes of a start.
 pub fn release_if_needed(config: &Config) {
     let free_bytes = machine::free_bytes(&config.node.data_dir).unwrap_or(u64::MAX);
-    if free_bytes < needed_bytes(config, log_bytes(config)) && fs::remove_file(path(config)).is_ok() {
+    if free_bytes < needed_bytes(config, log_bytes(config)) && release(config) {
         tracing::warn!(
             free_bytes,
             "the disk is full: deleted the file RESERVE so that the node can start; consume, purge or \

@@ -202,9 +202,9 @@ impl ResourceMonitor {
         unclaimed_bytes.checked_sub(free_bytes_min).filter(|_| free_bytes_min > 0)
     }
 
-    /// A file system that cannot allocate space is not asked again.
+    /// A file system that cannot allocate space is not asked again. A conversion has counted on the space of the reserve.
     async fn maintain_reserve(&mut self, spare_bytes: u64) {
-        if self.has_reserve_failed || !disk_reserve::is_due(spare_bytes) {
+        if self.has_reserve_failed || self.shared.conversion.is_pending() || !disk_reserve::is_due(spare_bytes) {
             return;
         }
         let shared = Arc::clone(&self.shared);

@@ -67,7 +67,7 @@ fn check_disk_space(config: &Config, written_bytes: u64) -> Result<(), StartErro
     let dir = &config.node.data_dir;
     let unknown =
         |error| StartError::System(format!("cannot measure the disk of '{}': {error}", dir.display()));
-    // A start deletes the reserve if it needs that room.
+    // The reserve is deleted before its room is needed.
     let usable_bytes =
         machine::free_bytes(dir).map_err(unknown)?.saturating_add(disk_reserve::reserved_bytes(config));
     let needed_bytes = written_bytes.saturating_add(config.disk.free_bytes_min);
@@ -115,6 +115,7 @@ impl Node {
         self.enter(ConversionStage::Ready).await;
         upgrade::record_version(&self.shared, oldest_version())?;
         self.enter(ConversionStage::Converting).await;
+        disk_reserve::release(&self.shared.config);
         self.release_queues().await?;
         self.enter(ConversionStage::Copying).await;
         self.copy_queues().await?;

@@ -33,6 +33,7 @@ mod reservation;
 mod retries;
 mod settling;
 mod test_queue;
+mod version_1;
 
 use super::*;
 use crate::batch::Batch;

@@ -1,7 +1,7 @@
 //! A queue with simulated consumers, clock, log and cold store.
 
 use crate::exit::Exit;
-use crate::queue::ranks::LaneUse;
+use crate::queue::store::base_of;
 use crate::source::Source;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -263,7 +263,7 @@ impl TestQueue {
 
     /// Returns the number that the next message with this priority gets.
     pub(super) fn next_seq(&self, priority: u8) -> u64 {
-        self.queue.core.states.store.next_seq(self.options.lane_base(LaneUse::Own(priority)))
+        self.queue.core.states.store.next_seq(base_of(self.options.priorities.map_or(u8::MAX, |_| priority)))
     }
 
     /// Publishes a batch of persistent messages with these one-byte bodies.
@@ -325,7 +325,7 @@ impl TestQueue {
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
-                Settlement::Release | Settlement::Withdraw | Settlement::Migrate => {
+                Settlement::Release | Settlement::Withdraw => {
                     unreachable!("the model does not take deliveries back")
                 }
             };

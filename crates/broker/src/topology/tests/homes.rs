@@ -1,7 +1,6 @@
 //! Tests of the homes of queues, which must be the same on every node.
 
 use amq_protocol::types::AMQPValue;
-use warren_protocol::reply_code::ReplyCode;
 
 use crate::ids::{Home, QueueId, group_of};
 use crate::role::QueueRole;
@@ -12,6 +11,7 @@ const GROUPS: u16 = 4;
 
 fn topology_on(node: u16) -> Topology {
     let mut topology = Topology::new(MailboxLayout { node, shards: 2, groups: GROUPS });
+    topology.apply(Command::RaiseClusterVersion { version: versions::NEWEST }).unwrap();
     topology.apply(Command::CreateVhost { name: "/".to_owned() }).unwrap();
     topology
 }
@@ -30,13 +30,13 @@ fn id_and_home(topology: &Topology, name: &str) -> (u64, Home) {
 }
 
 #[test]
-fn an_unreplicated_queue_is_on_the_declaring_node() {
+fn a_transient_queue_is_on_the_declaring_node() {
     let mut topology = topology_on(2);
-    topology.apply_from(3, durable_queue("theirs")).unwrap();
-    topology.apply(durable_queue("ours")).unwrap();
+    topology.apply_from(3, queue("theirs")).unwrap();
+    topology.apply(queue("ours")).unwrap();
     assert_eq!(id_and_home(&topology, "theirs").1, Home::Node(3));
     assert_eq!(id_and_home(&topology, "ours").1, Home::Node(2));
-    topology.apply_from(1, durable_queue("theirs")).unwrap();
+    topology.apply_from(1, queue("theirs")).unwrap();
     assert_eq!(
         id_and_home(&topology, "theirs").1,
         Home::Node(3),
@@ -49,18 +49,26 @@ fn an_unreplicated_queue_is_on_the_declaring_node() {
 }
 
 #[test]
-fn a_leaving_node_rejects_new_unreplicated_durable_queues() {
+fn a_later_policy_leaves_a_transient_queue_on_its_node() {
     let mut topology = topology_on(1);
-    topology.apply_from(2, durable_queue("before")).unwrap();
-    let leaving = RequestingNode { node: 2, is_leaving: true };
-    let next = topology.queues.peek_next_id();
-    let refusal = topology.apply_from(leaving, durable_queue("after")).unwrap_err();
-    assert_eq!(refusal.code, ReplyCode::PreconditionFailed);
-    assert!(refusal.text.contains("queue 'after' in vhost '/' cannot be declared"), "{refusal:?}");
-    assert_eq!(topology.queues.peek_next_id(), next, "an error changes nothing");
-    for command in [durable_queue("before"), quorum_queue("quorum"), queue("transient")] {
-        topology.apply_from(leaving, command).unwrap();
-    }
+    topology.apply(queue("q")).unwrap();
+    let definition = table(&[("ha-mode", string("all"))]);
+    let spec = PolicySpec { definition, ..PolicySpec::default() };
+    let (vhost, scope) = ("/".to_owned(), PolicyScope::User);
+    topology.apply(Command::SetPolicy { vhost, scope, name: "p".to_owned(), spec }).unwrap();
+    let queue = topology.queue("/", "q").unwrap();
+    assert_eq!(queue.home, Home::Node(1));
+    assert!(queue.policy_problems(Some(1))[0].contains("was declared before the policy applied"));
+}
+
+#[test]
+fn new_queues_avoid_unavailable_groups_unless_all_are() {
+    let mut topology = topology_on(1);
+    let mut declare =
+        |unavailable: &[u16], name| topology.avoiding_groups(unavailable, |it| declare_in_group(it, name));
+    assert_eq!(["a", "b", "c"].map(|name| declare(&[1, 2, 4], name)), [Home::Group(3); 3]);
+    assert_ne!(declare(&[1, 2, 3, 4], "d"), Home::Group(3));
+    assert_ne!(declare_in_group(&mut topology, "e"), Home::Group(3));
 }
 
 #[test]
@@ -71,14 +79,14 @@ fn replicated_queues_belong_to_a_group() {
     let spec = PolicySpec { pattern: "^ha".to_owned(), definition, ..PolicySpec::default() };
     let (vhost, scope) = ("/".to_owned(), PolicyScope::User);
     topology.apply(Command::SetPolicy { vhost, scope, name: "p".to_owned(), spec }).unwrap();
-    topology.apply(durable_queue("ha.durable")).unwrap();
+    topology.apply(durable_queue("durable")).unwrap();
     topology.apply(queue("ha.transient")).unwrap();
     topology.apply(with_flag(queue("ha.auto-delete"), "auto_delete")).unwrap();
     topology.apply(with_flag(durable_queue("ha.exclusive"), "exclusive")).unwrap();
     let delayed_exchange =
         exchange_with("x", "x-delayed-message", table(&[("x-delayed-type", string("fanout"))]));
     topology.apply(with_flag(delayed_exchange, "durable")).unwrap();
-    for name in ["quorum", "ha.durable", "ha.transient", "ha.auto-delete"] {
+    for name in ["quorum", "durable", "ha.transient", "ha.auto-delete"] {
         let (id, home) = id_and_home(&topology, name);
         assert_eq!(home, Home::Group(1 + u16::try_from(id).unwrap() % GROUPS), "{name}");
     }
@@ -165,7 +173,7 @@ fn grown_from(commands: impl IntoIterator<Item = Command>) -> Topology {
         Change::Put(row) => Some(row),
         Change::Delete(_) => None,
     });
-    let rows = rows.chain([Row::Vhost { name: "/".to_owned() }]);
+    let rows = rows.chain([Row::Vhost { name: "/".to_owned() }, Row::ClusterVersion(versions::NEWEST)]);
     Topology::restore(MailboxLayout { node: 1, shards: 2, groups: GROUPS }, rows).unwrap()
 }
 
@@ -173,7 +181,7 @@ fn grown_from(commands: impl IntoIterator<Item = Command>) -> Topology {
 fn queues_of_a_single_node_get_homes_when_it_joins_a_cluster() {
     let grown = grown_from([quorum_queue("quorum"), durable_queue("classic")]);
     assert_eq!(id_and_home(&grown, "quorum"), (1, Home::Group(2)));
-    assert_eq!(id_and_home(&grown, "classic"), (2, Home::Node(1)));
+    assert_eq!(id_and_home(&grown, "classic"), (2, Home::Group(3)));
 }
 
 #[test]
@@ -209,8 +217,7 @@ fn transient_queues_are_deleted_with_their_node() {
         assert!(topology.queue("/", name).is_some(), "{name}");
     }
     let outcome = topology.apply_from(1, Command::ForgetNode { node: 2 }).unwrap();
-    assert_eq!(outcome.deleted_queues.len(), 1, "queues on its disk are deleted");
-    assert!(topology.queue("/", "durable").is_none() && topology.queue("/", "quorum").is_some());
+    assert!(outcome.deleted_queues.is_empty());
 }
 
 #[test]

@@ -12,11 +12,11 @@ mod mqtt_sessions;
 mod parameters;
 mod permissions;
 mod policies;
-mod queue_migration;
 mod routing;
 mod rows;
 mod scale;
 mod single_destination;
+mod version_1;
 
 use std::collections::BTreeMap;
 

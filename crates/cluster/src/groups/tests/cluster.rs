@@ -296,7 +296,7 @@ impl TestCluster {
         let index = self.metadata_index;
         for (number, node) in &self.nodes {
             let (changed, deleted) = (changed.clone(), deleted.clone());
-            self.send_input(*number, GroupInput::Topology { changed, deleted, index });
+            self.send_input(*number, GroupInput::Topology { changed, deleted, index, is_converted: false });
             node.cluster.set_metadata_index(index);
         }
     }

@@ -72,10 +72,6 @@ impl Environment for FakeEnvironment {
         (0..self.state().unreplicated_queues).map(|number| format!("q{number}")).collect()
     }
 
-    async fn unmigrated_queues(&self) -> u64 {
-        self.state().unmigrated_queues
-    }
-
     fn rescue_node(&self) {}
 
     fn groups_of_partitions(&self) -> Vec<Vec<GroupId>> {

@@ -44,7 +44,6 @@ struct ClusterState {
     removed: BTreeSet<NodeId>,
     notified_of_removal: BTreeSet<NodeId>,
     unreplicated_queues: u64,
-    unmigrated_queues: u64,
     groups: Vec<(NodeId, BTreeSet<NodeId>, BTreeSet<NodeId>)>,
     managers: BTreeMap<NodeId, Weak<Manager<FakeEnvironment>>>,
     next: NodeId,
@@ -321,8 +320,7 @@ async fn any_node_accepts_a_join_request() {
 #[tokio::test(start_paused = true)]
 async fn a_node_leaves_after_its_replicas_have_moved() {
     let cluster = TestCluster::with_nodes(3).await;
-    let text =
-        cluster.command(2, AdminRequest::Leave { node: "node1".to_owned(), force: false }).await.unwrap();
+    let text = cluster.command(2, AdminRequest::Leave { node: "node1".to_owned() }).await.unwrap();
     assert_eq!(text, "node 'node1' will leave the cluster when its data has been moved to other nodes");
     cluster.settle().await;
     assert_eq!((cluster.replicas(1), cluster.led_groups(1)), (0, 0));
@@ -331,30 +329,14 @@ async fn a_node_leaves_after_its_replicas_have_moved() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leaving_node_stays_until_its_queues_are_migrated() {
-    let cluster = TestCluster::with_nodes(3).await;
-    cluster.state().unmigrated_queues = 2;
-    cluster.command(2, AdminRequest::Leave { node: "node1".to_owned(), force: false }).await.unwrap();
-    cluster.settle().await;
-    assert_eq!((cluster.replicas(1), cluster.state().members.len()), (0, 3));
-    assert_eq!(cluster.state().groups[0].2, BTreeSet::from([1]), "it still follows the metadata");
-    cluster.state().unmigrated_queues = 0;
-    cluster.settle().await;
-    assert_eq!(cluster.state().members.keys().copied().collect::<Vec<_>>(), [2, 3]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn leaving_is_rejected_if_queues_would_be_lost() {
+async fn an_unknown_node_and_the_last_one_cannot_leave() {
     let cluster = TestCluster::with_nodes(2).await;
-    let leave = |node: &str, force| AdminRequest::Leave { node: node.to_owned(), force };
-    cluster.state().unreplicated_queues = 3;
-    let problem = cluster.command(1, leave("2", false)).await.unwrap_err();
-    assert!(problem.starts_with("node 'node2' has 3 queues without replicas on other nodes"), "{problem}");
-    let problem = cluster.command(1, leave("node9", false)).await.unwrap_err();
+    let leave = |node: &str| AdminRequest::Leave { node: node.to_owned() };
+    let problem = cluster.command(1, leave("node9")).await.unwrap_err();
     assert_eq!(problem, "no node is named \"node9\"; the members are node1, node2");
-    cluster.command(1, leave("2", true)).await.unwrap();
+    cluster.command(1, leave("2")).await.unwrap();
     cluster.settle().await;
-    let problem = cluster.command(1, leave("1", true)).await.unwrap_err();
+    let problem = cluster.command(1, leave("1")).await.unwrap_err();
     assert!(problem.starts_with("node 'node1' is the last node of the cluster"), "{problem}");
 }
 
@@ -374,7 +356,7 @@ async fn only_nodes_that_are_down_can_be_forgotten() {
 #[tokio::test(start_paused = true)]
 async fn commands_of_operators_are_rejected_on_the_cluster_port() {
     let cluster = TestCluster::with_nodes(4).await;
-    let leave = AdminRequest::Leave { node: "node4".to_owned(), force: true };
+    let leave = AdminRequest::Leave { node: "node4".to_owned() };
     for request in [AdminRequest::Status { queues: false }, AdminRequest::Rebalance, leave] {
         let answer = cluster.managers[0].answer(RequestSource::External, request).await;
         assert_eq!(answer, AdminResponse::reject("only members of the cluster may send this request"));

@@ -308,6 +308,7 @@ fn any_topology_command() -> impl Strategy<Value = Command> {
             3 => (1..30u64).prop_map(|id| Command::DeleteQueueById { id: QueueId(id) }),
             3 => (1..30u64).prop_map(|id| Command::StartMigration { id: QueueId(id) }),
             1 => (1..30u64).prop_map(|id| Command::CompleteMigration { id: QueueId(id) }),
+            1 => Just(Command::RaiseClusterVersion { version: 2 }),
         ]
 }
 
@@ -315,6 +316,9 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
     let node = || 1..6u16;
     prop_oneof![
         30 => any_topology_command().prop_map(MetadataCommand::Topology),
+        3 => (any_topology_command(), prop::collection::vec(1..5u16, 1..3)).prop_map(|(command, unavailable_groups)| {
+            MetadataCommand::TopologyInOutage { command, unavailable_groups }
+        }),
         2 => (any_name(), prop::option::of(node())).prop_map(|(name, replaces)| add(&name, replaces)),
         1 => (node(), any_name()).prop_map(|(node, address)| MetadataCommand::SetAddresses {
             node, peer_address: address.clone(), client_address: address,

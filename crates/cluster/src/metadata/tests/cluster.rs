@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use tokio::sync::oneshot;
 use warren_broker::ids::{Home, METADATA_GROUP, MailboxLayout, NodeId, QueueId};
-use warren_broker::policy::{PolicyScope, PolicySpec};
 use warren_broker::topology::{Command, Row, Topology};
 use warren_config::Config;
 use warren_node::base::clock::Clock;
@@ -353,12 +352,6 @@ impl MetadataCluster {
         panic!("no node leads");
     }
 
-    /// Returns whether policies have changed since the last call.
-    pub(super) fn take_policy_change(&self, node: NodeId) -> bool {
-        let changed = std::pin::pin!(self.nodes[&node].cluster.policies_changed.notified());
-        changed.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready()
-    }
-
     /// Returns when the node's task is due without inputs.
     pub(super) fn next_due_ms(&self, node: NodeId) -> Option<u64> {
         self.nodes[&node].task.next_due_ms()
@@ -506,13 +499,4 @@ pub(super) fn queue(name: &str, durable: bool, quorum: bool) -> Command {
         restored_below: 0,
         is_relaxed: false,
     }
-}
-
-/// Returns a policy for queues with matching names.
-pub(super) fn policy(name: &str, pattern: &str) -> Command {
-    let mut definition = FieldTable::default();
-    definition.insert("max-length".into(), AMQPValue::LongLongInt(5));
-    let (pattern, apply_to) = (pattern.to_owned(), String::new());
-    let spec = PolicySpec { pattern, apply_to, priority: 0, definition };
-    Command::SetPolicy { vhost: "/".to_owned(), scope: PolicyScope::User, name: name.to_owned(), spec }
 }

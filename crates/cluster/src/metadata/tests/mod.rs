@@ -14,7 +14,7 @@ use warren_node::base::requests::DeleteCondition;
 use crate::inputs::MetadataGroupInput;
 use crate::metadata_command::MetadataCommand;
 use crate::peer::{LinkState, PeerMessage, SnapshotPiece};
-use cluster::{MetadataCluster, STEPS_PER_TICK, policy, queue};
+use cluster::{MetadataCluster, STEPS_PER_TICK, queue};
 
 #[test]
 fn a_new_cluster_accepts_declarations_immediately() {
@@ -363,31 +363,6 @@ fn a_node_that_crashes_before_storing_a_snapshot_receives_another_one() {
     cluster.node_with_slow_store = None;
     cluster.start(away);
     cluster.advance(5_000);
-    cluster.check_equal();
-}
-
-#[test]
-fn policies_received_by_snapshot_trigger_queue_migrations() {
-    let mut cluster = MetadataCluster::with_nodes(3);
-    let away = (1..=3).find(|node| *node != cluster.leader()).unwrap();
-    let remaining: Vec<_> = (1..=3).filter(|node| *node != away).collect();
-    cluster.take_policy_change(away);
-    cluster.cut(away, LinkState::Dead);
-    let is_set = cluster.apply(remaining[0], policy("p", "^q"));
-    cluster.advance(5_000);
-    is_set.ok();
-    for n in 0..30 {
-        cluster.declare(remaining[0], queue(&format!("q{n}"), true, false));
-    }
-    for node in [remaining[0], remaining[1], remaining[0], remaining[1]] {
-        cluster.checkpoint(node);
-    }
-    assert!(!cluster.take_policy_change(away));
-    let before = cluster.snapshot_pieces;
-    remaining.iter().for_each(|node| cluster.link(away, *node, LinkState::Up));
-    cluster.advance(5_000);
-    assert!(cluster.snapshot_pieces > before, "a snapshot is necessary");
-    assert!(cluster.take_policy_change(away));
     cluster.check_equal();
 }
 

@@ -134,7 +134,6 @@ fn requests() -> impl Strategy<Value = QueueRequest> {
         Source::DeadLetters,
         Source::Move,
         Source::Transaction(CommitKey { source: QueueId(3), number: 300, completed_below: 200 }),
-        Source::Migration { requeues: 2 },
     ]);
     let publish = (vec(0..6000usize, 0..5), source).prop_map(|(bodies, source)| QueueRequest::Publish {
         batch: Batch { publisher: 7, ..batch(&bodies) },

@@ -321,7 +321,7 @@ impl Session {
         // taking over before they are back.
         self.context.shared.queues.request(target, QueueRequest::Suspend(consumer)).wait().await;
         self.drain_mailbox();
-        self.context.requeue_from(number, Settlement::Release, |other| *other == source);
+        self.context.release_from(number, source);
         // If its queue was deleted in the meantime, the consumer has been cancelled. A second `basic.cancel` would make
         // pika and amqplib fail.
         if self.end_consumer(consumer, target).await {

@@ -51,18 +51,10 @@ impl Context {
         Ok(())
     }
 
-    /// Takes back the unacknowledged messages of a channel that come from the selected sources.
-    pub(super) fn requeue_from(
-        &mut self,
-        number: u16,
-        settlement: Settlement,
-        is_selected: impl Fn(&DeliverySource) -> bool,
-    ) {
+    /// Takes back the unacknowledged messages of a channel that come from one source.
+    pub(super) fn release_from(&mut self, number: u16, source: DeliverySource) {
         if let Some(channel) = self.channels.get_mut(number) {
-            let sources: Vec<_> = channel.unacked.sources().iter().copied().filter(is_selected).collect();
-            for source in sources {
-                channel.unacked.requeue_from(source, settlement);
-            }
+            channel.unacked.requeue_from(source, Settlement::Release);
             channel.shared_prefetch.release(channel.unacked.take_freed_places());
         }
         self.send_settled();

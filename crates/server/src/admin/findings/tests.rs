@@ -1,8 +1,7 @@
 //! The rules for incidents that are hard to stage. `amqp-tests/python/test_findings.py` stages the others.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use warren_broker::ids::{MailboxLayout, QueueId};
-use warren_broker::policy::{PolicyScope, PolicySpec};
+use warren_broker::ids::MailboxLayout;
 use warren_broker::topology::{Claim, Command, SessionAction, SessionCommand};
 use warren_cluster::manager::cluster_status::{ClusterStatus, GroupMember, GroupOverview, NodeStatus};
 use warren_node::base::statistics::episodes::Episode;
@@ -15,12 +14,7 @@ use super::*;
 const NOW_MS: u64 = 10_000_000;
 
 fn diagnose_within(survey: &Survey, topology: &Topology, budgets: &Budgets) -> Vec<Finding> {
-    examine_survey(
-        examine_declarations(topology, survey.cluster.is_some(), budgets),
-        survey,
-        topology,
-        budgets,
-    )
+    examine_survey(examine_declarations(topology, budgets), survey, topology, budgets)
 }
 
 fn diagnose(survey: &Survey, topology: &Topology) -> Vec<Finding> {
@@ -105,26 +99,6 @@ fn a_vhost_that_is_too_complex_says_so_and_costs_the_others_nothing() {
     let has = |kind, name: &str| findings.iter().any(|it| it.kind == kind && it.object.name == name);
     assert!(has(FindingKind::UnexaminedVhost, "hostile") && !has(FindingKind::UnexaminedVhost, "other"));
     assert!(has(FindingKind::DeadEnd, "orders"), "{findings:?}");
-}
-
-#[test]
-fn a_migration_is_reported_until_it_is_complete_although_its_queue_is_empty() {
-    let mut topology = Topology::new(MailboxLayout { node: 1, shards: 1, groups: 1 });
-    let mut spec = PolicySpec::default();
-    spec.definition.insert("ha-mode".into(), AMQPValue::LongString("all".into()));
-    let commands = [
-        Command::CreateVhost { name: "/".to_owned() },
-        Command::declare_queue("/", "orders", true),
-        Command::SetPolicy { vhost: "/".to_owned(), scope: PolicyScope::User, name: "ha".to_owned(), spec },
-        Command::StartMigration { id: QueueId(1) },
-        Command::CompleteMigration { id: QueueId(2) },
-    ];
-    let is_reported = commands.map(|command| {
-        topology.apply_from(1, command).unwrap();
-        topology.apply_policies();
-        diagnose(&Survey::default(), &topology).iter().any(|it| it.kind == FindingKind::SlowMigration)
-    });
-    assert_eq!(is_reported, [false, false, false, true, false]);
 }
 
 /// Returns the record of a device whose failure has happened `count` times, `gap_ms` apart, until `NOW_MS`.

@@ -44,7 +44,7 @@ pub(super) async fn accompany(worker: &Worker, shared: &Shared) -> Infallible {
 async fn follow_demand(worker: &Worker, shared: &Shared, link: &Link) -> Infallible {
     let mut is_starved = false;
     loop {
-        // A migration replaces the queue by another with the same name.
+        // The queue may have been deleted and declared again.
         let queue = shared.topology().queue(link.vhost(), link.object()).cloned();
         let counts = match queue {
             Some(queue) => shared.queues.await_counts(&queue, Goal::Starved(!is_starved)).await,

@@ -6,8 +6,7 @@ use super::stored_queue::{Incident, StoredQueue, incident};
 use super::{Numbered, by_header, options};
 use crate::arguments::{DeliveryLimits, Features, Rate};
 use crate::queue::tests::test_queue::consumer;
-use crate::queue::{ConsumerSpec, MigrationState, Options, QueueCommand, Settlement};
-use crate::source::Source;
+use crate::queue::{ConsumerSpec, Options, QueueCommand, Settlement};
 
 const TENANTS: u64 = 3;
 
@@ -166,20 +165,6 @@ fn a_rate_is_reached_although_leaders_change_more_often_than_its_period() {
             stored.undergo(Incident::Crash);
         }
         assert_eq!(count, 2 + 10);
-    }
-}
-
-#[test]
-fn the_successor_in_a_migration_allows_no_second_burst() {
-    for options in of_queue_and_of_tenants(per_second(10, 5)) {
-        let mut stored =
-            StoredQueue::new(Options { migration: MigrationState::InProgress, replicated: true, ..options });
-        stored.apply(QueueCommand::Enqueue(
-            stored.batch([1; 20].map(of_tenant)),
-            Source::Migration { requeues: 0 },
-        ));
-        stored.consume(1, 0, None);
-        assert_eq!(run(&mut stored, 2, 100), [[1], [1]]);
     }
 }
 

@@ -69,7 +69,6 @@ impl Model {
                 syncs_in_time: true,
                 is_behind: false,
                 is_less_connected: false,
-                unmigrated_queues: 0,
             },
         );
         self.next_node = self.next_node.max(node + 1);

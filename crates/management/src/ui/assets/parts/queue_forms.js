@@ -19,13 +19,13 @@ export const vhostField = () => ({
 });
 
 const TYPE_HELP = {
-    classic: 'Messages are stored on one node',
-    quorum: 'Messages are replicated to several nodes',
+    classic: 'In a cluster, messages are replicated if the queue is durable',
+    quorum: 'Always durable, and stores every message on disk',
     stream: 'Messages are replicated and kept after they are consumed. Limit retention with x-max-age or x-max-length-bytes.',
     default: 'Default queue type of the virtual host',
 };
 
-const isReplicated = ({ type }) => type === 'quorum' || type === 'stream';
+const isAlwaysDurable = ({ type }) => type === 'quorum' || type === 'stream';
 
 /** Returns `{ vhost, name }` of the declared queue. */
 export const declareQueue = () =>
@@ -55,14 +55,14 @@ export const declareQueue = () =>
                 type: 'checkbox',
                 value: true,
                 help: 'The queue and its persistent messages survive a restart',
-                when: (values) => !isReplicated(values),
+                when: (values) => !isAlwaysDurable(values),
             },
             {
                 name: 'autoDelete',
                 label: 'Auto-delete',
                 type: 'checkbox',
                 help: 'Deleted when its last consumer unsubscribes',
-                when: (values) => !isReplicated(values),
+                when: (values) => !isAlwaysDurable(values),
             },
             {
                 name: 'arguments',
@@ -76,8 +76,8 @@ export const declareQueue = () =>
             const declared = toObject(values.arguments);
             if (values.type !== 'default') declared['x-queue-type'] = values.type;
             await put(path('queues', values.vhost, values.name), {
-                durable: isReplicated(values) || values.durable,
-                auto_delete: !isReplicated(values) && values.autoDelete,
+                durable: isAlwaysDurable(values) || values.durable,
+                auto_delete: !isAlwaysDurable(values) && values.autoDelete,
                 arguments: declared,
             });
             done(`Queue ${values.name} declared`);

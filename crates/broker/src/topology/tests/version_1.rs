@@ -1,4 +1,6 @@
-//! Tests of the migration of existing queues to replicated ones.
+//! Tests of the queues that only cluster version 1 has, and of their conversion.
+
+use warren_protocol::reply_code::ReplyCode;
 
 use crate::ids::{Home, QueueId};
 
@@ -36,6 +38,53 @@ fn migrated_topology(node: u16) -> Topology {
     topology
 }
 
+/// Returns the ID, the node and the future group of each unreplicated queue, and whether it is a predecessor.
+fn unreplicated(topology: &Topology) -> Vec<(u64, u16, u16, bool)> {
+    let queues = topology.unreplicated_queues().into_iter();
+    let mut queues: Vec<_> = queues.map(|it| (it.entry.id.0, it.node, it.group, it.is_predecessor)).collect();
+    queues.sort_unstable();
+    queues
+}
+
+#[test]
+fn the_next_version_moves_durable_queues_to_their_groups_with_their_ids_and_bindings() {
+    let mut topology = migrated_topology(1);
+    for command in
+        [with_flag(queue("plain"), "durable"), bind("amq.fanout", to_queue("plain"), ""), queue("t")]
+    {
+        topology.apply_from(3, command).unwrap();
+    }
+    assert_eq!(unreplicated(&topology), [(1, 2, 3, true), (3, 3, 4, false)]);
+    let (version, mut rows) = (topology.version(), BTreeMap::new());
+    rows.extend(topology.rows().into_iter().map(|row| (row.key(), row)));
+    let outcome = topology.apply(Command::RaiseClusterVersion { version: 2 }).unwrap();
+    let changed: Vec<_> = outcome.changed_queues.iter().map(|it| (it.id.0, it.home, it.migration)).collect();
+    assert_eq!(changed, [(2, Home::Group(3), None), (3, Home::Group(4), None)]);
+    assert_eq!(topology.queue("/", "t").unwrap().home, Home::Node(3));
+    assert!(unreplicated(&topology).is_empty() && !topology.is_unchanged_since("/", version));
+    let mut targets = Vec::new();
+    let query = RouteQuery { vhost: "/", exchange: "amq.fanout", keys: &[""], ..RouteQuery::default() };
+    topology.route(&query, &mut targets).unwrap();
+    assert_eq!(targets, [topology.queue("/", "plain").unwrap().target()]);
+    for change in outcome.changes {
+        let Change::Put(row) = change else { panic!("{change:?}") };
+        rows.insert(row.key(), row);
+    }
+    let restored =
+        Topology::restore(MailboxLayout { node: 1, shards: 2, groups: GROUPS }, rows.into_values());
+    assert_eq!(restored.unwrap().all_queues(), topology.all_queues());
+}
+
+#[test]
+fn a_leaving_node_rejects_new_unreplicated_durable_queues() {
+    let (mut topology, leaving) = (migrated_topology(1), RequestingNode { node: 2, is_leaving: true });
+    let next = topology.next_queue_id();
+    let refusal = topology.apply_from(leaving, with_flag(queue("after"), "durable")).unwrap_err();
+    assert_eq!((refusal.code, topology.next_queue_id()), (ReplyCode::PreconditionFailed, next));
+    topology.apply(Command::RaiseClusterVersion { version: 2 }).unwrap();
+    topology.apply_from(leaving, with_flag(queue("after"), "durable")).unwrap();
+}
+
 #[test]
 fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_node() {
     let topology = migrated_topology(1);
@@ -45,12 +94,7 @@ fn a_successor_takes_over_name_and_bindings_and_the_predecessor_stays_on_its_nod
         successor.migration,
         Some(MigrationState { predecessor: Some((QueueId(1), 2)), is_complete: false })
     );
-    let predecessor = topology.queue_by_id(QueueId(1)).unwrap();
-    assert_eq!(
-        (predecessor.home, predecessor.successor, predecessor.needs_migration()),
-        (Home::Node(2), Some(successor.id), false)
-    );
-    assert_eq!(topology.successor_of(predecessor.id), Some(&successor));
+    assert_eq!(unreplicated(&topology), [(1, 2, 1 + 2 % GROUPS, true)]);
     let mut targets = Vec::new();
     let query = RouteQuery { vhost: "/", exchange: "amq.direct", keys: &["k"], ..RouteQuery::default() };
     topology.route(&query, &mut targets).unwrap();
@@ -107,12 +151,7 @@ fn only_eligible_queues_are_migrated_and_only_once() {
     ] {
         topology.apply(command).unwrap();
     }
-    let eligible: Vec<_> =
-        topology.all_queues().into_iter().filter(|queue| queue.needs_migration()).collect();
-    let eligible: Vec<_> = eligible.iter().map(|queue| &*queue.name).collect();
-    assert_eq!(eligible, ["transient", "priorities", "plain"]);
-    let refused = topology.all_queues().into_iter().filter(|queue| queue.migration_obstacle().is_some());
-    assert!(refused.map(|queue| queue.name.to_string()).eq(["many priorities", "ids"]));
+    let eligible = ["transient", "priorities", "plain"];
     for queue in topology.all_queues() {
         let outcome = topology.apply(Command::StartMigration { id: queue.id }).unwrap();
         assert_eq!(outcome.created, eligible.contains(&&*queue.name), "{}", queue.name);
@@ -127,6 +166,7 @@ fn successor_and_predecessor_are_restored_from_rows() {
         Topology::restore(MailboxLayout { node: 1, shards: 2, groups: GROUPS }, topology.rows().into_iter());
     let again = again.unwrap();
     assert_eq!(again.all_queues(), topology.all_queues());
+    assert_eq!(unreplicated(&again), unreplicated(&topology));
     assert_eq!(again.rows(), topology.rows());
 }
 
@@ -136,7 +176,7 @@ fn a_migration_is_completed_once() {
     let outcome = topology.apply(Command::CompleteMigration { id: QueueId(2) }).unwrap();
     assert_eq!((outcome.changed_queues.len(), outcome.changes.len()), (1, 1));
     assert!(topology.queue("/", "q").unwrap().migration.is_some_and(|migration| migration.is_complete));
-    assert!(topology.queue_by_id(QueueId(1)).is_some(), "messages may still be published to its id");
+    assert_eq!(unreplicated(&topology).len(), 1, "messages may have been published to its ID since");
     for id in [1, 2, 9] {
         let outcome = topology.apply(Command::CompleteMigration { id: QueueId(id) }).unwrap();
         assert!(outcome.changes.is_empty(), "{id}");
@@ -147,28 +187,25 @@ fn a_migration_is_completed_once() {
 fn a_deletion_that_a_migration_has_overtaken_leaves_the_successor() {
     let mut topology = migrated_topology(1);
     topology.apply(Command::DeleteQueueById { id: QueueId(1) }).unwrap();
-    assert!(topology.queue_by_id(QueueId(1)).is_none());
+    assert!(unreplicated(&topology).is_empty());
     assert!(topology.queue("/", "q").unwrap().migration.is_some_and(|migration| migration.is_complete));
 }
 
 #[test]
 fn a_predecessor_is_deleted_with_its_successor() {
-    let mut topology = migrated_topology(1);
-    let outcome = topology.apply(Command::DeleteQueueById { id: QueueId(2) }).unwrap();
-    let gone: Vec<_> = outcome.deleted_queues.iter().map(|queue| queue.id.0).collect();
-    assert_eq!(gone, [2, 1]);
-    assert!(topology.all_queues().is_empty());
-    let mut topology = migrated_topology(1);
-    let outcome = topology.apply(Command::DeleteVhost { name: "/".to_owned() }).unwrap();
-    assert_eq!(outcome.deleted_queues.len(), 2);
-    assert!(topology.all_queues().is_empty());
+    for command in
+        [Command::DeleteQueueById { id: QueueId(2) }, Command::DeleteVhost { name: "/".to_owned() }]
+    {
+        let mut topology = migrated_topology(1);
+        topology.apply(command).unwrap();
+        assert!(topology.all_queues().is_empty() && unreplicated(&topology).is_empty());
+    }
 }
 
 #[test]
 fn a_migration_ends_when_the_old_node_is_forgotten() {
     let mut topology = migrated_topology(1);
-    let outcome = topology.apply(Command::ForgetNode { node: 2 }).unwrap();
-    assert_eq!(outcome.deleted_queues.iter().map(|queue| queue.id.0).collect::<Vec<_>>(), [1]);
+    topology.apply(Command::ForgetNode { node: 2 }).unwrap();
     let successor = topology.queue("/", "q").unwrap();
     assert_eq!(successor.migration, Some(MigrationState { predecessor: None, is_complete: true }));
     assert!(matches!(successor.home, Home::Group(_)));
@@ -184,8 +221,7 @@ fn a_stopped_node_takes_only_its_transient_predecessors_along() {
     let predecessor = topology.queue("/", "t").unwrap().id;
     topology.apply(mirror_policy("")).unwrap();
     topology.apply(Command::StartMigration { id: predecessor }).unwrap();
-    let outcome = topology.apply(Command::DeleteTransientQueues { node: 2 }).unwrap();
-    assert_eq!(outcome.deleted_queues.iter().map(|queue| queue.id).collect::<Vec<_>>(), [predecessor]);
+    topology.apply(Command::DeleteTransientQueues { node: 2 }).unwrap();
     assert!(topology.queue("/", "q").unwrap().migration.is_some_and(|migration| !migration.is_complete));
 
     let layout = MailboxLayout { node: 1, shards: 2, groups: GROUPS };
