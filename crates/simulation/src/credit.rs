@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 use warren_platform::net::TcpStream;
@@ -15,7 +14,7 @@ use warren_test_support::amqp10::{
 };
 
 use crate::codec::table;
-use crate::dialogues::{self, Client, Failure, Outcome};
+use crate::dialogues::{Client, Failure, Outcome};
 use crate::machines::{Port, USER, address};
 use crate::model::Rule;
 use crate::scenario::{NodeId, QueueType};
@@ -36,12 +35,6 @@ pub(crate) async fn rounds(name: &str, kind: QueueType, node: NodeId, other: Nod
     let mut receiver = Peer::attach(other, &attach).await?;
     let (mut unsent, mut open, mut count) = (0..MESSAGES, BTreeSet::new(), 0);
     for round in 0.. {
-        // A classic queue becomes a replicated one, whose older messages then take their time.
-        let is_migrating = kind == QueueType::Classic && round >= RELEASING_ROUNDS;
-        if is_migrating && round == RELEASING_ROUNDS {
-            let policy = json!({"pattern": format!("^{name}$"), "definition": {"ha-mode": "all"}});
-            dialogues::put(node, format!("policies/%2F/{name}"), policy).await?;
-        }
         // Every other credit drains. The others wait for a message that is sent later, so that a fault finds them unused.
         let (drains, available) = (round % 2 == 1, open.len() as u32);
         let credit = if drains { 1 + round % 5 } else { available + u32::from(!unsent.is_empty()) };
@@ -61,13 +54,13 @@ pub(crate) async fn rounds(name: &str, kind: QueueType, node: NodeId, other: Nod
                 sleep(Duration::from_secs(5)).await;
                 is_disturbed = true;
                 explain_silence(&mut bystander, name).await
-            }, if kind == QueueType::Quorum => return failure,
+            }, if !is_stream => return failure,
         };
         if is_disturbed {
             return Err(Failure::Interrupted("the deliveries are late".to_owned()));
         }
         count += credit;
-        if drains && !is_migrating {
+        if drains {
             let is_complete = received.len() as u32 >= credit.min(available);
             let problem = || format!("a credit of {credit} finds {received:?} of {open:?}");
             Rule::DrainFindsMessages.require(is_complete, problem).map_err(Failure::Wrong)?;

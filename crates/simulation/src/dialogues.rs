@@ -17,7 +17,7 @@ use crate::http::{self, Request};
 use crate::machines::{Port, SLOWNESS, USER, address};
 use crate::model::{MessageId, Rule, WORK_MS, now};
 use crate::props::Props;
-use crate::scenario::{NodeId, QueueSpec, Subject};
+use crate::scenario::{NodeId, QueueSpec, QueueType, Subject};
 use crate::wire::{self, CHECKS, FOUND};
 
 /// The names of the queues and users of dialogues begin with this.
@@ -61,7 +61,7 @@ pub(crate) async fn hold(subject: Subject, [node, other]: [NodeId; 2], number: u
         match subject {
             Subject::ExclusiveQueue => exclusive_queue(name, node, other).await,
             Subject::Permissions => permissions(name, node, other).await,
-            Subject::GlobalPrefetch => global_prefetch(name, node).await,
+            Subject::GlobalPrefetch(kind) => global_prefetch(name, kind, node).await,
             Subject::Heartbeats => heartbeats(node).await,
             Subject::ConsumerTimeout => consumer_timeout(name, node).await,
             Subject::SlowRate => slow_rate(name, node).await,
@@ -109,10 +109,11 @@ async fn permissions(user: &str, node: NodeId, other: NodeId) -> Outcome {
     expect_refusal(403, answer, &fields)
 }
 
-/// Two consumers share the limit of their channel (behaviour 167).
-async fn global_prefetch(name: &str, node: NodeId) -> Outcome {
+/// Two consumers share the limit of their channel (behaviour 167), also if the leader of their queue is on another node.
+async fn global_prefetch(name: &str, kind: QueueType, node: NodeId) -> Outcome {
     let mut client = Client::open(node).await?;
-    client.declare(name, true, &Table::new()).await?;
+    let arguments = table([("x-queue-type", (&format!("{kind:?}").to_lowercase()).into())]);
+    client.declare(name, kind == QueueType::Classic, &arguments).await?;
     client.publish("", name, 5).await?;
     client.call(&Encoder::method(60, 10).u32(0).u16(3).u8(1)).await?;
     for _ in 0..2 {

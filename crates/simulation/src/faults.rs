@@ -64,13 +64,14 @@ impl Run {
         }
     }
 
-    /// Two paused nodes can be the majority of a group. The other nodes then end their links to its leader, but cannot
+    /// The paused nodes can be the majority of a group. The other nodes then end their links to its leader, but cannot
     /// replace it. To that leader, it is they that were cut off.
     ///
     /// docs/guides/clusters.md: "A queue's node loses its connection to a consumer's node."
     fn note_pause(&mut self, node: NodeId) {
         self.faults.paused.insert(node);
-        let nodes = if self.faults.paused.len() > 1 { (1 << self.setup.nodes) - 1 } else { 1 << node };
+        let may_be_majority = self.faults.paused.len() as u32 > self.setup.tolerated_failures();
+        let nodes = if may_be_majority { (1 << self.setup.nodes) - 1 } else { 1 << node };
         self.model.suffers(Harm::Separation, nodes, 0);
     }
 
@@ -87,11 +88,11 @@ impl Run {
             Fault::Cut { from, to } | Fault::ResetLink { from, to } => {
                 (Harm::Separation, (1 << from) | (1 << to))
             }
-            // With five nodes, either side may have the majority of a group.
-            Fault::Partition { side } => (
-                Harm::Separation,
-                [side, all & !side].into_iter().find(|it| it.count_ones() <= 1).unwrap_or(all),
-            ),
+            // With three replicas on five nodes, either side may have the majority of a group.
+            Fault::Partition { side } => {
+                let is_minority = |nodes: &Nodes| nodes.count_ones() <= self.setup.tolerated_failures();
+                (Harm::Separation, [side, all & !side].into_iter().find(is_minority).unwrap_or(all))
+            }
             // It resets a link of every node, and the leader at the other end may stay in office.
             Fault::Firewall { .. } => (Harm::Separation, all),
             Fault::Stop { node }
@@ -144,7 +145,11 @@ impl Run {
             self.model.suffers(Harm::Refusals, 1 << (self.setup.nodes - 1), 0);
         }
         let (harm, nodes) = self.harm_of(fault);
-        self.model.suffers(harm, nodes, if let Fault::StallDisk { ms, .. } = fault { ms } else { 0 });
+        match fault {
+            Fault::ResetLink { .. } => self.model.suffers_reset(nodes),
+            Fault::StallDisk { ms, .. } => self.model.suffers(harm, nodes, ms),
+            _ => self.model.suffers(harm, nodes, 0),
+        }
         self.machines.inject(fault);
         match fault {
             Fault::Pause { node, is_paused: true } => self.note_pause(node),

@@ -10,7 +10,7 @@ use crate::http::Request;
 use crate::machines::{FROM_FILE, Report, USER};
 use crate::model::{Demand, Harm, Nodes, Place, Rule, WORK_MS, now};
 use crate::run::{Run, resolve, send_messages};
-use crate::scenario::{ClientSpec, Fault, Feature, Op, Publish, QueueId, QueueSpec, QueueType, Scenario};
+use crate::scenario::{ClientSpec, Fault, Feature, Op, Publish, QueueId, QueueSpec, Scenario};
 use crate::wire::{CHECKS, FOUND};
 use crate::{dialogues, machines, wire};
 
@@ -89,6 +89,10 @@ impl Run {
         let wait_ms = self.model.longest_wait_ms();
         if wait_ms > WAIT_MS_MAX || self.setup.restarts_at_end {
             self.restart(if wait_ms > WAIT_MS_MAX { wait_ms } else { 1 }, self.setup.lasting_fault).await?;
+            for queue in self.setup.transient_queues() {
+                self.execute(&Op::Declare { queue }).await;
+                self.await_answers().await?;
+            }
         }
         self.drain().await?;
         self.model.check_conservation();
@@ -156,13 +160,11 @@ impl Run {
                 self.ask(Request { node: 0, method, path, body }).await;
             }
         }
-        let kind = if self.setup.nodes > 1 { QueueType::Quorum } else { QueueType::Classic };
-        let own = [CHECKS, FOUND]
-            .map(|name| wire::declare_queue(name, &QueueSpec { kind, ..QueueSpec::default() }, false));
+        let own = [CHECKS, FOUND].map(|name| wire::declare_queue(name, &QueueSpec::default(), false));
         let exchanges = self.setup.exchanges.iter().map(|exchange| wire::declare_exchange(*exchange));
         self.administer(0, own.into_iter().chain(exchanges).map(|method| (method, None)).collect());
         for queue in 0..self.setup.queues.len() {
-            if self.setup.queues[queue].has(Feature::Replicated) {
+            if self.setup.queues[queue].has(Feature::Mirrored) {
                 self.execute(&Op::Policy { node: 0, queue, features: Vec::new() }).await;
             }
         }
@@ -376,13 +378,17 @@ impl Run {
         self.await_answers().await
     }
 
-    /// Cuts the power of all nodes. Each must start again, with the same definitions.
+    /// Cuts the power of all nodes. Each must start again, with the same definitions, except for the transient queues
+    /// that are not mirrored.
     async fn restart(&mut self, off_ms: u64, lasting: Option<Fault>) -> Option<()> {
-        let before = self.definitions().await?;
+        let transient = self.setup.transient_queues();
+        let before = self.definitions(&transient).await?;
+        let may_survive: Vec<_> =
+            transient.into_iter().filter(|queue| self.model.may_be_replicated(*queue)).collect();
         // With a relaxed sync, a power failure may change the definitions.
         self.inject(Fault::Outage { loses_power: !self.setup.limits.is_sync_relaxed, ms: off_ms }).await;
         self.recover(lasting).await?;
-        let after = self.definitions().await?;
+        let after = self.definitions(&may_survive).await?;
         self.model.check_policies(after["policies"].as_array()?, after["queues"].as_array()?);
         self.model.check(before == after, || {
             format!("a restart has changed the definitions: {before} became {after}")
@@ -390,12 +396,16 @@ impl Run {
         self.is_ok()
     }
 
-    /// Returns the definitions without those that each start adds.
-    async fn definitions(&mut self) -> Option<Value> {
+    /// Returns the definitions without those that each start adds, and without some queues and their bindings.
+    async fn definitions(&mut self, omitted: &[QueueId]) -> Option<Value> {
         let mut definitions = self.get("definitions").await?;
         let is_added =
             |exchange: &Value| exchange["name"].as_str().is_some_and(|name| name.starts_with(FROM_FILE));
         definitions["exchanges"].as_array_mut()?.retain(|exchange| !is_added(exchange));
+        for name in omitted.iter().map(|queue| wire::queue_name(*queue)) {
+            definitions["queues"].as_array_mut()?.retain(|queue| queue["name"] != name);
+            definitions["bindings"].as_array_mut()?.retain(|binding| binding["destination"] != name);
+        }
         Some(definitions)
     }
 

@@ -111,7 +111,7 @@ impl Run {
                     Poll::Ready(Err(Failure::Interrupted(problem) | Failure::Late(problem))) => {
                         // A backup needs the leaders of all its queues, and names the node that has not responded.
                         if matches!(subject, Subject::Backup(_)) {
-                            nodes.extend(named_node(&problem, "node 'n"));
+                            nodes.extend(named_node(&problem));
                         }
                         model.expect_outage(nodes, *began_ms, || format!("{subject:?}: {problem}"));
                     }
@@ -583,18 +583,12 @@ impl Call {
             false if status == 503 || path.starts_with("cluster") => {
                 model.expect_fault_since(self.sent_ms, problem);
             }
-            false => {
-                // The model does not know where the queues with odd names are, but the error names their node.
-                let reason = response.as_ref().and_then(|(_, body)| body["reason"].as_str());
-                let home = reason.and_then(|it| named_node(it, "home node 'n"));
-                let nodes: Vec<_> = home.into_iter().chain([self.request.node]).collect();
-                model.expect_outage(&nodes, self.sent_ms, problem);
-            }
+            false => model.expect_outage(&[self.request.node], self.sent_ms, problem),
         }
     }
 }
 
-/// Returns the node whose number follows `prefix` in the text of an error.
-fn named_node(text: &str, prefix: &str) -> Option<NodeId> {
-    text.split_once(prefix)?.1.split('\'').next()?.parse().ok()
+/// Returns the node that the text of an error names.
+fn named_node(text: &str) -> Option<NodeId> {
+    text.split_once("node 'n")?.1.split('\'').next()?.parse().ok()
 }

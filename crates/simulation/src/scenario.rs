@@ -74,6 +74,9 @@ pub(crate) struct Limits {
     /// `sync = "interval"`, with which a power failure may lose the latest confirmed messages.
     pub(crate) is_sync_relaxed: bool,
     pub(crate) nacks_in_minority: bool,
+    /// `cluster.replicas`: 0 for the default, or at least 3.
+    #[serde(default)]
+    pub(crate) replicas: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -134,9 +137,10 @@ pub(crate) enum Feature {
     MaxUnacked(i32),
     /// Not an argument of the queue: its consumers have this `x-partition-index`, and on a stream also a name.
     Partition(i32),
-    /// In a policy, migrates a classic queue to a replicated one. A queue with this feature is declared as not durable,
-    /// and has such a policy from the start.
-    Replicated,
+    /// Only in a cluster: the queue is declared as not durable, so it lives and ends with the node that declares it.
+    Transient,
+    /// `ha-mode` in a policy. A queue with this feature is declared as not durable, and has such a policy from the start.
+    Mirrored,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -206,7 +210,7 @@ pub(crate) enum JobAction {
 pub(crate) enum Subject {
     ExclusiveQueue,
     Permissions,
-    GlobalPrefetch,
+    GlobalPrefetch(QueueType),
     Heartbeats,
     ConsumerTimeout,
     SlowRate,
@@ -475,6 +479,25 @@ pub(crate) enum Fault {
     ReplaceDisk,
 }
 
+impl Setup {
+    /// Returns how many nodes can fail at once while every Raft group keeps its majority.
+    ///
+    /// docs/guides/clusters.md: "each Raft group has three replicas, or five in a cluster of five or more nodes"
+    pub(crate) fn tolerated_failures(&self) -> u32 {
+        let replicas = match self.limits.replicas {
+            0 if self.nodes >= 5 => 5,
+            0 => 3,
+            replicas => replicas,
+        };
+        (replicas as u32 - 1) / 2
+    }
+
+    /// Returns the queues with [`Feature::Transient`].
+    pub(crate) fn transient_queues(&self) -> Vec<QueueId> {
+        (0..self.queues.len()).filter(|queue| self.queues[*queue].has(Feature::Transient)).collect()
+    }
+}
+
 impl Feature {
     /// Whether the unacknowledged messages of one client can make another one wait.
     pub(crate) fn restricts_unacked(self) -> bool {
@@ -518,6 +541,10 @@ impl QueueSpec {
         self.features.contains(&feature)
     }
 
+    pub(crate) fn is_durable(&self) -> bool {
+        !self.has(Feature::Transient) && !self.has(Feature::Mirrored)
+    }
+
     pub(crate) fn drops_duplicates(&self) -> bool {
         [Feature::Deduplication, Feature::DeduplicationWhileQueued, Feature::Sequences]
             .into_iter()
@@ -527,10 +554,10 @@ impl QueueSpec {
     /// Returns a policy with these features that leaves the queue's replication as it is.
     pub(crate) fn policy_with(&self, features: &[Feature]) -> Vec<Feature> {
         let mut features = features.to_vec();
-        if self.has(Feature::Replicated) {
+        if self.has(Feature::Mirrored) {
             // A policy with a delivery limit does not apply to classic queues.
-            features.retain(|feature| !matches!(feature, Feature::DeliveryLimit(_) | Feature::Replicated));
-            features.push(Feature::Replicated);
+            features.retain(|feature| !matches!(feature, Feature::DeliveryLimit(_) | Feature::Mirrored));
+            features.push(Feature::Mirrored);
         }
         features
     }

@@ -91,12 +91,11 @@ pub(crate) fn declare_queue(name: &str, spec: &QueueSpec, has_inlets: bool) -> E
         Feature::DeadLetterTo(queue) if has_inlets => {
             vec![("dead-letter-exchange", (&inlet_name(queue)).into())]
         }
-        Feature::Replicated => Vec::new(),
+        Feature::Mirrored => Vec::new(),
         feature => settings(feature),
     });
     arguments.extend(features.map(|(key, value)| (format!("x-{key}"), value)));
-    let flags =
-        (u8::from(spec.has(Feature::AutoDelete)) << 3) | (u8::from(!spec.has(Feature::Replicated)) << 1);
+    let flags = (u8::from(spec.has(Feature::AutoDelete)) << 3) | (u8::from(spec.is_durable()) << 1);
     Encoder::method(50, 10).u16(0).short(name).u8(flags).table(&arguments)
 }
 
@@ -145,7 +144,7 @@ fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
             ]
         }
         Feature::DeadLetterKeyBytes(bytes) => one("dead-letter-routing-key", (&"k".repeat(bytes)).into()),
-        Feature::AutoDelete | Feature::Partition(_) => Vec::new(),
+        Feature::AutoDelete | Feature::Transient | Feature::Partition(_) => Vec::new(),
         Feature::AtLeastOnce => one("dead-letter-strategy", "at-least-once".into()),
         Feature::MaxLength(length) => one("max-length", length.into()),
         Feature::RejectPublish => one("overflow", "reject-publish".into()),
@@ -171,7 +170,7 @@ fn settings(feature: Feature) -> Vec<(&'static str, Value)> {
             vec![("tenant-delivery-rate", count.into()), ("delivery-burst", burst.into())]
         }
         Feature::MaxUnacked(count) => one("max-unacked", count.into()),
-        Feature::Replicated => one("ha-mode", "all".into()),
+        Feature::Mirrored => one("ha-mode", "all".into()),
     }
 }
 

@@ -17,7 +17,8 @@ impl Generator {
         let subject = self.random.pick(&[
             ExclusiveQueue,
             Permissions,
-            GlobalPrefetch,
+            GlobalPrefetch(QueueType::Classic),
+            GlobalPrefetch(QueueType::Quorum),
             Heartbeats,
             ConsumerTimeout,
             SlowRate,
@@ -46,7 +47,7 @@ impl Generator {
 
     pub(super) fn credit(&mut self) -> Vec<Op> {
         use QueueType::{Classic, Quorum, Stream};
-        let subject = Subject::Credit(self.random.pick(&[Quorum, Quorum, Stream, Classic]));
+        let subject = Subject::Credit(self.random.pick(&[Quorum, Classic, Stream, Classic]));
         let mut ops = vec![Op::Dialogue { subject, nodes: [self.node(), self.node()] }];
         for to in 0..self.setup.nodes.min(3) {
             ops.push(Op::Wait { ms: self.random.pick(&[150, 310, 470]) });

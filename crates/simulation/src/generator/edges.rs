@@ -12,20 +12,12 @@ pub(crate) const NAME_BYTES: [usize; 6] = [0, 1, 254, 255, 256, 300];
 const TOKENS: [&str; 8] = ["", "%", "%ff", ":****@", "#", "\0", "\u{10ffff}", "a.*.#"];
 
 /// Returns one or two requests for the same object.
-///
-/// `is_replicated` is set if a node may be lost, which would take its classic queues along.
-pub(crate) fn requests(random: &mut Random, node: NodeId, is_replicated: bool) -> Vec<Op> {
+pub(crate) fn requests(random: &mut Random, node: NodeId) -> Vec<Op> {
     let (kind, name) = (random.below(4), format!("edge{}", random.below(2)));
     let count = 1 + random.below(2);
     let mut request = || {
         let (path, body) = match kind {
-            0 => {
-                let kind = if is_replicated { "quorum" } else { "classic" };
-                (
-                    "queues",
-                    json!({"durable": true, "arguments": {"odd": value(random), "x-queue-type": kind}}),
-                )
-            }
+            0 => ("queues", json!({"durable": true, "arguments": {"odd": value(random)}})),
             1 => {
                 ("exchanges", json!({"type": "direct", "durable": true, "arguments": {"odd": value(random)}}))
             }

@@ -34,7 +34,7 @@ const JOBS_PREPARED: &str = "jobs are prepared for a transaction that is not dec
 const NEW_LEADER_NOTICED: &str = "a node has noticed a change of the leader";
 
 /// Each `sometimes!` in the code, with the switch that it needs and the request or fault that leads to it.
-const MARKS: [(&str, Option<&str>, &str); 21] = [
+const MARKS: [(&str, Option<&str>, &str); 20] = [
     (DELETION_ASKED, Some("delete"), "delete"),
     ("a deleted queue still has its messages", Some("delete"), "delete"),
     ("moved messages are in both queues", Some("jobs"), "jobs"),
@@ -48,7 +48,6 @@ const MARKS: [(&str, Option<&str>, &str); 21] = [
     ("dead letters or due messages leave their queue", Some("delays"), "publish"),
     ("a node is about to take the images for a backup", Some("backups"), "backups"),
     ("a node has taken the images for a backup", Some("backups"), "backups"),
-    ("migrated messages are in both queues", Some("migration"), "migration"),
     (COLD_STORE_FLUSHED, Some("little memory"), "backlog"),
     ("a checkpoint is written but not flushed", None, "publish"),
     (CHECKPOINT_FLUSHED, None, "publish"),
@@ -104,6 +103,7 @@ impl Generator {
             Op::Heal
         });
         ops.push(Op::Wait { ms: self.random.pick(&[1, 100, 100, 1500]) });
+        ops.extend(self.setup.transient_queues().into_iter().map(|queue| Op::Declare { queue }));
         if self.swarm.is_on("repeats") {
             ops.extend(self.request("repeats"));
         }
@@ -119,13 +119,13 @@ impl Generator {
             Fault::Pause { node, is_paused: true },
             Fault::Isolate { node },
         ];
-        (self.is_replicated && self.random.one_in(2)).then(|| self.random.pick(&faults))
+        (self.may_lose_last_node && self.random.one_in(2)).then(|| self.random.pick(&faults))
     }
 
     fn fault_name(&mut self) -> Option<&'static str> {
         let mut names = NODE_FAULTS.to_vec();
         names.extend(CLUSTER_FAULTS.iter().filter(|_| self.setup.nodes > 1));
-        if self.is_replicated {
+        if self.may_lose_last_node {
             // A replaced disk and damage elsewhere could be two of three replicas, so both happen to the same node.
             names.push(if self.swarm.is_on("replace disk") { "replace disk" } else { "weak disk" });
         }

@@ -26,8 +26,8 @@ struct Generator {
     random: Random,
     swarm: Swarm,
     setup: Setup,
-    /// All data has replicas, so the last node may be damaged or lost.
-    is_replicated: bool,
+    /// The last node may be damaged or lost. No queue is transient then, because it would be declared through another node.
+    may_lose_last_node: bool,
     /// Number of jobs that copy messages.
     copies: u32,
     last_identity: u64,
@@ -54,11 +54,15 @@ fn can_be_altered(setup: &Setup, ops: &[Op], queue: QueueId) -> bool {
     let needs_policy = |feature: &Feature| {
         matches!(
             feature,
-            Feature::AutoDelete | Feature::Priorities | Feature::Replicated | Feature::DeadLetterKeyBytes(_)
+            Feature::AutoDelete
+                | Feature::Priorities
+                | Feature::Transient
+                | Feature::Mirrored
+                | Feature::DeadLetterKeyBytes(_)
         )
     };
     let spec = &setup.queues[queue];
-    (spec.kind == QueueType::Quorum || spec.kind == QueueType::Classic && setup.nodes == 1)
+    spec.kind != QueueType::Stream
         && !setup.limits.is_sync_relaxed
         && !spec.features.iter().any(needs_policy)
         && !ops.iter().any(|op| match op {
@@ -116,6 +120,7 @@ fn new_generator(seed: u64, nodes_max: usize, is_strict: bool) -> Generator {
             mailbox_bytes: random.pick(&[8 << 10, 1 << 20]),
             is_sync_relaxed: nodes == 1 && swarm.is_on("relaxed sync"),
             nacks_in_minority: random.one_in(4),
+            replicas: if nodes == 5 && random.one_in(2) { 3 } else { 0 },
         },
         exchanges: Vec::new(),
         queues: Vec::new(),
@@ -130,14 +135,14 @@ fn new_generator(seed: u64, nodes_max: usize, is_strict: bool) -> Generator {
         is_strict,
         is_rabbitmq: false,
     };
-    let is_replicated =
-        nodes > 1 && (swarm.is_on("weak disk") || !swarm.is_on("migration") && random.one_in(3));
+    let may_lose_last_node =
+        nodes > 1 && (swarm.is_on("weak disk") || !swarm.is_on("transient queues") && random.one_in(3));
     let (copies, last_identity, last_publish, last_queue, consumers) = Default::default();
     let mut generator = Generator {
         random,
         swarm,
         setup,
-        is_replicated,
+        may_lose_last_node,
         copies,
         last_identity,
         last_publish,
@@ -212,11 +217,7 @@ impl Generator {
         let spec = |queue: QueueId| {
             let delay =
                 [Feature::TtlMs(self.random.pick(&[30_000, 45_000])), Feature::DeadLetterTo(queue + 1)];
-            let kind = if self.is_replicated || self.random.one_in(2) {
-                QueueType::Quorum
-            } else {
-                QueueType::Classic
-            };
+            let kind = if self.random.one_in(2) { QueueType::Quorum } else { QueueType::Classic };
             QueueSpec {
                 kind,
                 node: self.node(),
@@ -228,11 +229,11 @@ impl Generator {
     }
 
     fn queue_spec(&mut self, queue: QueueId, queues: usize) -> QueueSpec {
-        let needs_classic = ["migration", "auto-delete"].into_iter().any(|name| self.swarm.is_on(name));
+        let needs_classic =
+            ["transient queues", "auto-delete"].into_iter().any(|name| self.swarm.is_on(name));
         let quorum_of_4 =
-            if self.setup.nodes > 1 && !needs_classic && !self.swarm.is_on("classic queues") { 3 } else { 1 };
-        let is_quorum =
-            self.is_replicated || self.random.below(4) < quorum_of_4 || self.swarm.has_subject("lost mark");
+            if self.setup.nodes > 1 && !needs_classic && !self.swarm.is_on("classic queues") { 2 } else { 1 };
+        let is_quorum = self.random.below(4) < quorum_of_4 || self.swarm.has_subject("lost mark");
         let kind = match (self.swarm.sometimes("streams", 2), is_quorum) {
             (true, _) => QueueType::Stream,
             (false, true) => QueueType::Quorum,
@@ -291,12 +292,12 @@ impl Generator {
         }
         let bound_to = self.setup.exchanges.clone().into_iter().filter(|_| !self.random.one_in(3)).collect();
         let mut spec = QueueSpec { kind, node: self.node(), features, bound_to };
-        let may_be_mirrored = needs_classic && self.setup.nodes > 1 && kind == QueueType::Classic;
-        if may_be_mirrored
-            && !spec.drops_duplicates()
-            && (self.random.one_in(3) || self.swarm.is_on("mirrors"))
-        {
-            spec.features.push(Feature::Replicated);
+        if needs_classic && self.setup.nodes > 1 && kind == QueueType::Classic {
+            if !self.may_lose_last_node && self.swarm.sometimes("transient queues", 2) {
+                spec.features.push(Feature::Transient);
+            } else if self.swarm.sometimes("mirrors", 2) || self.random.one_in(3) {
+                spec.features.push(Feature::Mirrored);
+            }
         }
         spec
     }

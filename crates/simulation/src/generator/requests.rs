@@ -48,7 +48,7 @@ pub(super) const ADMIN_REQUESTS: [&str; 12] = [
     "bind",
     "policies",
     "tenants later",
-    "migration",
+    "late mirror",
     "jobs",
     "retry undeliverable",
     "shovels",
@@ -68,7 +68,7 @@ impl Generator {
     pub(super) fn requests_of_the_subjects(&mut self) -> Vec<Op> {
         let mut ops = Vec::new();
         for name in self.names_of_subjects() {
-            // A purge, for instance, may have used up its budget during a migration. Another would excuse any loss there.
+            // A purge, for instance, may have used up its budget. Another would excuse any loss since then.
             if !self.swarm.is_on(name) {
                 continue;
             }
@@ -131,16 +131,10 @@ impl Generator {
     pub(super) fn meanwhile(&mut self, cause: &str) -> Vec<Op> {
         let (mut names, queue, mut ops) = (self.names_of_subjects(), self.last_queue, Vec::new());
         names.extend(self.swarm.choose(&[&CLIENT_REQUESTS[..], &ADMIN_REQUESTS].concat()));
-        // A migration has its own time in between.
-        for name in names.into_iter().filter(|name| *name != cause && *name != "migration") {
-            if cause == "migration" && !self.swarm.is_on(name) {
-                continue;
-            }
+        for name in names.into_iter().filter(|name| *name != cause) {
             self.last_queue = queue;
             ops.extend(self.request(name));
-            // A migration is slow enough for answers, without which the model knows little about the order of requests.
-            let awaits = self.random.one_in(2) || cause == "migration" && self.random.one_in(2);
-            ops.push(if awaits { Op::AwaitAnswers } else { self.round_trips(3) });
+            ops.push(if self.random.one_in(2) { Op::AwaitAnswers } else { self.round_trips(3) });
         }
         ops
     }
@@ -229,16 +223,6 @@ impl Generator {
                 [flow, self.round_trips(1)].into_iter().chain(arrival).chain(last).collect()
             }
             "backlog" => vec![Op::Publish(self.backlog())],
-            // It takes a second, in which others make their requests.
-            "migration" if !self.random.one_in(4) => {
-                let change = self.admin_ops(name);
-                let ops = [change, vec![Op::AwaitAnswers], self.meanwhile(name)].concat();
-                // Only the first policy migrates a queue, and any later purge would excuse what was lost during it.
-                if self.random.one_in(2) {
-                    self.swarm.exhaust("purge");
-                }
-                ops
-            }
             _ if ADMIN_REQUESTS.contains(&name) => self.admin_ops(name),
             _ => Vec::from_iter(self.client_op(name)),
         }
@@ -541,8 +525,9 @@ impl Generator {
                 return ops[..self.random.pick(&[1, 3, 3])].to_vec();
             }
             "tenants later" if !is_stream => Op::Policy { node, queue, features: vec![Feature::Tenants] },
-            "migration" if self.setup.nodes > 1 => {
-                Op::Policy { node, queue, features: vec![Feature::Replicated] }
+            // It must change nothing for a queue that exists.
+            "late mirror" if self.setup.nodes > 1 => {
+                Op::Policy { node, queue, features: vec![Feature::Mirrored] }
             }
             // The second job finds what the first has left. They may double the messages, like a copy.
             "jobs" if queues > 2 && !is_stream && self.copies < 3 && self.random.one_in(3) => {
@@ -579,9 +564,7 @@ impl Generator {
             }
             "lists" => Op::Look { node, path: self.random.pick(&LISTS).to_owned() },
             "edges" => {
-                return (0..3)
-                    .flat_map(|_| edges::requests(&mut self.random, node, self.is_replicated))
-                    .collect();
+                return (0..3).flat_map(|_| edges::requests(&mut self.random, node)).collect();
             }
             _ => return Vec::new(),
         };

@@ -82,7 +82,10 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
         &[NEW_LEADERS, FAILOVERS],
     ),
     (&["partitions", "workers", "cancel", "disconnect", "workers"], &[NONE, NEW_LEADERS]),
-    (&["partitions", "workers", "backlog", "migration"], &[NONE]),
+    (
+        &["transient queues", "dead letters", "collect", "many consumers", "reject"],
+        &[LINKS, FAILOVERS, NETWORK],
+    ),
     (&["partitions", "streams", "collect", "workers"], &[NEW_LEADERS, FAILOVERS, CLUSTER_GAPS]),
     (&["collect", "many consumers"], &[CLUSTER_GAPS, CLUSTER_GAPS, LINKS]),
     (&["tenants", "many tenants", "quiet tenant", "crowds", "requeue"], &[NONE, NONE, CRASHES, FAILOVERS]),
@@ -123,7 +126,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
         &[NONE],
     ),
     (&["deduplication", "little memory", "repeats", "lost writes"], &[GAPS, GAPS, FAILOVERS]),
-    (&["backlog", "migration", "purge", "repeats"], &[NONE, SLOW_LEADERS]),
+    (&["backlog", "purge", "repeats"], &[SLOW_LEADERS]),
     (&["tx", "many consumers", "fanout", "length"], &[FAILOVERS, CLUSTER_GAPS, LINKS]),
     (&["delays", "half messages", "fanout", "tx"], &[RESTARTS, CLUSTER_GAPS]),
     (&["large bodies", "little memory", "catch up", "bursts", "crowds"], &[POWER, FAILOVERS]),
@@ -159,7 +162,7 @@ const FEATURE_SUBJECTS: [(Switches, &[FaultSubject]); 38] = [
     (&["no consumers", "full queues", "jobs", "crash after an answer"], &[LAST_WORDS]),
     (&["dead letters", "chain", "little memory", "no consumers", "consumers leave"], &[NONE]),
     (&["no consumers", "full queues", "full target", "crowds"], &[LOST_ANSWERS]),
-    (&["groups", "max unacked", "slow consumers", "crowds", "many consumers", "get", "migration"], &[NONE]),
+    (&["transient queues", "late mirror", "crowds", "many consumers", "get", "requeue"], &[NONE, LINKS]),
 ];
 
 /// The subjects of strict seeds.
@@ -195,7 +198,6 @@ const LENIENT: Switches = &[
     "job meets deletion",
     "poison",
     "length",
-    "migration",
     "no_ack",
     "peak",
     "purge",
@@ -205,6 +207,7 @@ const LENIENT: Switches = &[
     "sequences",
     "shovels",
     "transient",
+    "transient queues",
     "ttl",
 ];
 
@@ -234,7 +237,7 @@ impl Swarm {
         let choice = if random.one_in(2) { fitting } else { &FAULT_SUBJECTS };
         let (faults, nodes) = random.pick(choice);
         let others_percent = if features.is_empty() { 35 } else { random.pick(&[0, 0, 3, 8, 20]) };
-        let needs_cluster = features.contains(&"migration") || features.contains(&"abandoned commit");
+        let needs_cluster = features.contains(&"transient queues") || features.contains(&"abandoned commit");
         let nodes = random.pick(nodes).max(if needs_cluster { 3 } else { 1 });
         Self {
             random,

@@ -94,6 +94,7 @@ fn settings(setup: &Setup, node: NodeId) -> Vec<(&'static str, String)> {
             ("cluster.bind", at(node, Port::Peers)),
             ("cluster.seeds", json!(seeds).to_string()),
             ("cluster.groups", limits.groups.to_string()),
+            ("cluster.replicas", limits.replicas.to_string()),
             ("cluster.secret", "a simulated secret".to_owned()),
             ("cluster.minority", if limits.nacks_in_minority { "nack" } else { "block" }.to_owned()),
             ("cluster.finalize_upgrade_after_s", "1".to_owned()),

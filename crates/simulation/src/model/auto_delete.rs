@@ -51,8 +51,7 @@ impl Model {
         };
         let copies = self.messages.iter().filter_map(|message| message.copies.get(&place));
         spec.has(Feature::AutoDelete)
-            && (spec.has(Feature::Replicated)
-                || !self.history.is_disturbed(0, now()) && !self.is_migrated(queue))
+            && (self.setup.nodes > 1 && !spec.has(Feature::Transient) || !self.history.is_disturbed(0, now()))
             && !may_be_cancelled
             && copies.flat_map(|copy| &copy.consumed_by).any(is_after_declarations)
     }

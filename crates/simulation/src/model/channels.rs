@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::{ChangeId, CommitId, Copy, Excuse, Fact, Harm, MessageId, Model, Place, Time, now};
 use crate::machines::SLOWNESS;
-use crate::scenario::{ClientSpec, Feature, NodeId, QueueId, QueueType};
+use crate::scenario::{ClientSpec, QueueId};
 
 /// Index into the list of all channels of a run.
 pub(crate) type ChannelId = usize;
@@ -122,13 +122,6 @@ impl Model {
         all.filter(move |(_, since)| **since <= until).map(|((_, channel), _)| *channel)
     }
 
-    /// Returns the node of a queue that may have no replicas.
-    pub(super) fn home_of(&self, queue: QueueId) -> Option<NodeId> {
-        let spec = &self.setup.queues[queue];
-        (spec.kind == QueueType::Classic && !spec.has(Feature::Replicated))
-            .then_some(spec.node % self.setup.nodes)
-    }
-
     /// The broker requeues the messages of a channel before it closes it, so others may get them first.
     pub(super) fn may_be_leaving(&self, channel: ChannelId) -> bool {
         self.channels[channel].is_leaving() || self.may_be_closed(channel)
@@ -145,7 +138,9 @@ impl Model {
         }
         let is_separated = |node| faults.hit(node, Harm::Separation, from, to);
         is_separated(spec.node)
-            || self.home_of(queue).map_or_else(|| faults.may_keep_separated_leader(from, to), is_separated)
+            || self.transient_home(queue).is_some_and(is_separated)
+            || self.may_be_replicated(queue)
+                && faults.may_keep_separated_leader(self.setup.tolerated_failures(), from, to)
     }
 
     /// Whether deliveries may have been lost between the queue and the node of a channel, also with a leader that has failed.
@@ -158,24 +153,20 @@ impl Model {
     ) -> bool {
         self.setup.nodes > 1
             && !self.is_gone(channel, from)
-            && match self.home_of(queue).filter(|_| !self.is_migrated(queue)) {
-                Some(_) => self.may_lose_contact(channel, queue, from, to),
-                None => self.history.faults.any(Harm::Refusals, from, to),
+            && match self.may_be_replicated(queue) {
+                true => self.history.faults.any(Harm::Refusals, from, to),
+                false => self.may_lose_contact(channel, queue, from, to),
             }
     }
 
     /// Whether the queue may have taken a delivery back in a span, or have got a late settlement of an earlier one.
     pub(super) fn may_be_taken_back(&self, copy: &Copy, queue: QueueId, from: Time, to: Time) -> bool {
-        // docs/guides/clusters.md: "Consumers first get the old messages, marked as redelivered"
-        // docs/guides/clusters.md: "keeps its unacknowledged messages, and delivery resumes once they are settled"
-        let is_kept = self.setup.queues[queue].features.iter().copied().any(Feature::restricts_unacked);
         // docs/internals/cluster.md: "An acknowledgement of the first delivery still settles its message"
         let in_flight =
             copy.finished.filter(|it| it.delivered < from && self.done_by(it.channel, it.sent) >= from);
         let from = in_flight.map_or(from, |it| it.delivered);
         Excuse::LostContact
             .covers(copy.receivers.iter().any(|it| self.may_lose_contact(*it, queue, from, to)))
-            || Excuse::Migration.covers(!is_kept && self.may_migrate(queue, from))
     }
 
     /// Returns the channel for which the queue certainly still keeps a message as unacknowledged.
@@ -227,8 +218,6 @@ impl Model {
     }
 
     /// Takes the messages of a consumer that has more than its prefetch, each with the time of its delivery.
-    ///
-    /// docs/guides/clusters.md: "Messages delivered to a consumer before the migration do not count towards its prefetch."
     pub(crate) fn may_exceed_prefetch(
         &self,
         place: Place,
@@ -238,7 +227,6 @@ impl Model {
         held.any(|(id, since)| {
             let copy = self.messages.get(id).and_then(|message| message.copies.get(&place));
             copy.is_some_and(|copy| self.may_be_taken_back(copy, queue, since, now()))
-                || Excuse::Migration.covers(self.may_migrate(queue, since))
                 || Excuse::LostContact.covers(
                     self.readers_of(queue, now()).any(|it| self.may_lose_contact(it, queue, since, now())),
                 )

@@ -108,7 +108,6 @@ impl Model {
                 && (is_stream || !self.has_readers(from, ended))
                 && self.reasons_to_leave(id, from).is_empty()
                 && !self.may_be_removed(id, from)
-                && !self.is_migrated(from)
                 && self
                     .history
                     .transfers(message.sent)
@@ -167,7 +166,7 @@ impl Model {
     /// They count only ready messages.
     fn exactly_removed_from(&self, queue: QueueId) -> Option<usize> {
         let (counted, last) = self.history.removed_from(queue)?;
-        let may_be_held = self.is_migrated(queue) || self.has_readers(queue, last);
+        let may_be_held = self.has_readers(queue, last);
         (!may_be_held && !self.gets_dead_letters(queue) && self.setup.queues[queue].kind != QueueType::Stream)
             .then_some(counted)
     }
@@ -327,9 +326,12 @@ impl Model {
     /// docs/guides/clusters.md: "A replicated queue stores all its messages on disk"
     fn may_lose_transient(&self, id: MessageId, queue: QueueId, may_be_undeliverable: bool) -> bool {
         let message = &self.messages[id];
-        let may_end = |node| self.history.faults.may_have_ended(node, message.sent, Time::MAX);
+        let is_alone = self.setup.nodes == 1;
+        let is_stored = self.may_be_replicated(queue) && self.transient_home(queue).is_none();
         message.spec.is_transient
-            && self.home_of(queue).is_some_and(|node| may_be_undeliverable || may_end(node))
+            && !is_stored
+            && (may_be_undeliverable
+                || is_alone && self.history.faults.may_have_ended(0, message.sent, Time::MAX))
     }
 
     /// Returns the messages as whose duplicate a queue may have dropped this one.
@@ -353,9 +355,7 @@ impl Model {
     fn is_as_safe(&self, twin: MessageId, id: MessageId, queue: QueueId) -> bool {
         let spec = &self.setup.queues[queue];
         // docs/guides/producer-sequences.md: "stores all messages as persistent"
-        let stores_all = spec.has(Feature::Sequences)
-            || self.may_be_replicated(queue)
-            || self.history.may_be_recreated_with_replicas(queue);
+        let stores_all = spec.has(Feature::Sequences) || self.may_be_replicated(queue);
         // A replicated queue makes its messages persistent, and they stay so as dead letters.
         let is_source = |source: &QueueId| {
             self.may_be_replicated(*source) && self.dead_letter_queue(twin, *source) == Some(queue)
@@ -384,7 +384,6 @@ impl Model {
                 && self.channels[channel].has_ended_in_order()
                 && !self.history.is_disturbed(message.sent, at)
                 && spec.has(Feature::DeduplicationWhileQueued)
-                && !self.is_migrated(queue)
         });
         let is_deleted = self.history.has_happened_between(Fact::Exists(queue), false, stored, at);
         (is_deleted || (is_purged || has_left) && !spec.has(Feature::Sequences))

@@ -75,14 +75,17 @@ impl Model {
 
     /// Whether nothing but a time to live has kept messages in a queue since a time, or removed them.
     fn is_plain(&self, queue: QueueId, since: Time) -> bool {
-        let is_harmless =
-            |it| matches!(it, Feature::TtlMs(_) | Feature::DeadLetterTo(_) | Feature::Replicated);
+        let is_harmless = |it| {
+            matches!(
+                it,
+                Feature::TtlMs(_) | Feature::DeadLetterTo(_) | Feature::Transient | Feature::Mirrored
+            )
+        };
         self.setup.queues[queue].kind != QueueType::Stream
             && self.features(queue, 0).all(is_harmless)
             && !self.history.may_have_emptied(queue, since, now())
             && !self.history.may_have_happened(Fact::NoAck(queue), true, since)
             && !self.has_transfers(queue)
-            && !self.is_migrated(queue)
     }
 
     /// Returns from when on a consumer has certainly been taking every ready message of a queue. A reader that has left may

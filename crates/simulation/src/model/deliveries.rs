@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::{Excuse, Fact, Harm, MessageId, Model, Place, Rule, Time, Verdict, Withdrawal, now};
+use super::{Fact, Harm, MessageId, Model, Place, Rule, Time, Verdict, Withdrawal, now};
 use crate::codec::{Value, lookup};
 use crate::props::Props;
 use crate::scenario::{Feature, QueueId, QueueType};
@@ -204,8 +204,7 @@ impl Model {
             && lookup(deaths[0], "count").is_some_and(|count| count.int() == 1)
             && self.messages[delivery.id].is_routed_at_once()
             && !matches!(delivery.place, Place::Queue(queue) if self.has_transfers(queue))
-            && !self.has_transfers(source)
-            && !self.is_migrated(source);
+            && !self.has_transfers(source);
         let Place::Queue(queue) = delivery.place else { return Ok(()) };
         if !is_first_death || self.setup.queues[queue].kind == QueueType::Stream {
             return Ok(());
@@ -277,13 +276,8 @@ impl Model {
             || self.history.transfers(0).filter(|(_, from, _)| *from == queue).count()
                 > usize::from(self.history.is_certain(Fact::Emptied(queue), emptied + 1, emptied + 1));
         let may_have_returned = self.may_be_moved_into(delivery.id, queue);
-        // docs/guides/clusters.md: "`queue.declare` does not count these messages, and a purge does not delete them."
-        Rule::RemovalLasts.require(
-            may_be_held
-                || may_have_returned
-                || Excuse::Migration.covers(self.may_migrate(queue, message.sent)),
-            || "it is back after its queue was emptied".to_owned(),
-        )
+        Rule::RemovalLasts
+            .require(may_be_held || may_have_returned, || "it is back after its queue was emptied".to_owned())
     }
 
     /// A message does not leave its queue after its expiry, nor before the end of its retry delay.

@@ -90,16 +90,15 @@ impl Disturbances {
         self.during(harm, from, to).fold(0, |nodes, it| nodes | it.nodes)
     }
 
-    /// Whether a node was separated in a span while another one was out too. If it has led a group, the group may have had
-    /// no majority to replace it, so that it is still the leader when its links return.
-    pub(super) fn may_keep_separated_leader(&self, from: Time, to: Time) -> bool {
+    /// Whether a node was separated in a span while `tolerated` others were out too. If it has led a group, the group may have
+    /// had no majority to replace it, so that it is still the leader when its links return.
+    pub(super) fn may_keep_separated_leader(&self, tolerated: u32, from: Time, to: Time) -> bool {
         let outages = || self.during(Harm::Separation, from, to);
         outages().filter(|leader| leader.harm == Harm::Separation).any(|leader| {
-            outages().any(|other| {
-                other.nodes & !leader.nodes != 0
-                    && other.began <= leader.repaired
-                    && leader.began <= other.repaired
-            })
+            let overlapping =
+                outages().filter(|other| other.began <= leader.repaired && leader.began <= other.repaired);
+            let nodes = overlapping.fold(0, |nodes, other| nodes | other.nodes);
+            nodes != leader.nodes && nodes.count_ones() > tolerated
         })
     }
 

@@ -47,6 +47,8 @@ pub(crate) enum Origin {
     LastConsumer,
     /// An auto-delete queue has lost its last consumer, which was the shovel from the first queue to the second.
     Shovel(QueueId, QueueId),
+    /// A transient queue ends with its node.
+    LostNode,
 }
 
 /// The moment at which a client has sent a rejection.
@@ -132,6 +134,18 @@ impl History {
         (self.changes[change].ended, self.changes[change].is_answered) = (Some(now()), is_answered);
     }
 
+    /// Notes that the current faults may delete a queue, like a request that has got no answer.
+    pub(super) fn may_lose(&mut self, queue: QueueId) {
+        let exists = Fact::Exists(queue);
+        let is_noted = self
+            .changes_of(&exists, false)
+            .any(|change| change.origin == Origin::LostNode && self.latest(change) == Time::MAX);
+        if !is_noted && self.changes_of(&exists, true).next().is_some() {
+            let deletion = self.begin(exists, false, Origin::LostNode);
+            self.end(deletion, false);
+        }
+    }
+
     /// Takes back a request that has certainly had no effect.
     pub(super) fn withdraw(&mut self, change: ChangeId) {
         self.changes[change].fact = Fact::Nothing;
@@ -214,17 +228,12 @@ impl History {
     ///
     /// docs/guides/clusters.md: "The grace period begins again with each new leader"
     fn may_have_grace(&self, change: &Change) -> bool {
-        let (Origin::LastConsumer | Origin::Shovel(..), Fact::Exists(queue)) = (change.origin, &change.fact)
-        else {
-            return false;
-        };
-        let replicates = |other: &Change| match &other.fact {
-            Fact::Policy(of, features) => of == queue && features.contains(&Feature::Replicated),
-            _ => false,
-        };
-        // docs/guides/shovels.md: "An auto-delete source waits 30 seconds for its shovel"
-        change.origin != Origin::LastConsumer
-            || self.is_disturbed(change.sent, self.grace_ended) && self.changes.iter().any(replicates)
+        match change.origin {
+            Origin::LastConsumer => self.is_cluster && self.is_disturbed(change.sent, self.grace_ended),
+            // docs/guides/shovels.md: "An auto-delete source waits 30 seconds for its shovel"
+            Origin::Shovel(..) => true,
+            Origin::Other | Origin::Channel(_) | Origin::LostNode => false,
+        }
     }
 
     pub(super) fn may_have_grace_periods(&self) -> bool {
@@ -293,20 +302,11 @@ impl History {
         removals.any(|change| change.sent <= to && self.latest(change) >= from)
     }
 
-    /// Whether a policy that asks for replicas may have reached the queue at some time since `from`.
-    pub(super) fn may_have_got_replicas(&self, queue: QueueId, from: Time) -> bool {
-        self.changes.iter().any(|change| {
-            matches!(&change.fact, Fact::Policy(of, features) if *of == queue && features.contains(&Feature::Replicated))
-                && self.faults.done_by(self.latest(change)) >= from
-        })
-    }
-
-    /// Whether the queue may have been deleted, and declared again under a policy that asks for replicas. It is then
-    /// replicated from the start, even if it could not have been migrated.
-    pub(super) fn may_be_recreated_with_replicas(&self, queue: QueueId) -> bool {
-        let deletes =
-            |change: &Change| matches!(change.fact, Fact::Exists(of) if of == queue) && !change.is_true;
-        self.changes.iter().any(deletes) && self.may_have_got_replicas(queue, 0)
+    /// Whether the queue may have been deleted, and declared again under a policy with `ha-mode`. Such a policy does nothing
+    /// to a queue that exists.
+    pub(super) fn may_be_recreated_as_mirrored(&self, queue: QueueId) -> bool {
+        self.may_have_happened(Fact::Exists(queue), false, 0)
+            && self.policy_features(queue, 0).any(|feature| feature == Feature::Mirrored)
     }
 
     /// Whether a client has asked to delete any queue, and that may be happening now.

@@ -26,8 +26,7 @@ impl Model {
             )
         };
         let may_be_held = self.shares.get(&queue).is_some_and(super::sharing::Shares::has_had_consumers)
-            || self.may_be_held_by_transfer(queue, asked)
-            || self.is_migrated(queue);
+            || self.may_be_held_by_transfer(queue, asked);
         if !may_be_held && !self.features(queue, 0).any(withholds) {
             Rule::GetFindsMessages.is_broken(false);
             self.limits.empty.push((queue, asked..now()));
@@ -65,8 +64,7 @@ impl Model {
             || self
                 .readers_of(queue, self.drain_began - 1)
                 .any(|it| self.may_give_back(it, queue, since, now()))
-            || self.may_be_held_by_transfer(queue, since)
-            || self.may_migrate(queue, since);
+            || self.may_be_held_by_transfer(queue, since);
         if may_exceed {
             return Ok(());
         }

@@ -4,6 +4,7 @@
 //! The ledger says what may be true:
 //!
 //! - `history`: queues, bindings and policies over time; `disturbances`: the faults, with their nodes and times
+//! - `homes`: which queues are replicated, and which end with their node
 //! - `channels`: whether a delivery or a settlement may have been undone
 //! - `routes`: the queues that a message may or must have reached
 //!
@@ -24,6 +25,7 @@ mod delays;
 mod deliveries;
 mod disturbances;
 mod history;
+mod homes;
 mod limits;
 mod order;
 mod progress;
@@ -245,6 +247,14 @@ impl Model {
     /// A fault begins. It may continue for `aftermath_ms` after its repair.
     pub(crate) fn suffers(&mut self, harm: Harm, nodes: Nodes, aftermath_ms: u64) {
         self.history.faults.begin(harm, nodes, aftermath_ms);
+        if harm >= Harm::Separation {
+            self.may_lose_transient_queues(nodes);
+        }
+    }
+
+    /// The link between two nodes breaks, and returns long before either node counts as down.
+    pub(crate) fn suffers_reset(&mut self, nodes: Nodes) {
+        self.history.faults.begin(Harm::Separation, nodes, 0);
     }
 
     /// All faults have ended, and all nodes are starting.
@@ -504,22 +514,5 @@ impl Model {
         let is_known = self.setup.nodes == 1 || !self.history.faults.any(Harm::Refusals, since, since);
         let policy = self.history.certain_policy(queue, since).filter(|it| is_known && it.iter().all(fits));
         spec.features.iter().chain(policy.unwrap_or_default()).copied()
-    }
-
-    /// Whether a migration may have moved what was in a queue, or with its consumers, at a time or later.
-    ///
-    /// docs/guides/clusters.md: "A queue that drops duplicates is not migrated"
-    fn may_migrate(&self, queue: QueueId, since: Time) -> bool {
-        self.home_of(queue).is_some()
-            && !self.setup.queues[queue].drops_duplicates()
-            && self.history.may_have_got_replicas(queue, since)
-    }
-
-    fn is_migrated(&self, queue: QueueId) -> bool {
-        self.may_migrate(queue, 0)
-    }
-
-    fn may_be_replicated(&self, queue: QueueId) -> bool {
-        self.home_of(queue).is_none() || self.is_migrated(queue)
     }
 }

@@ -25,7 +25,7 @@ impl Model {
     ///
     /// docs/guides/message-groups.md: "the order of a group holds within each tenant"
     pub(super) fn lanes(&self, queue: QueueId) -> impl Fn(&Message) -> Lane + use<> {
-        let is_keyed = |it| matches!(it, Feature::Priorities | Feature::Groups | Feature::Replicated);
+        let is_keyed = |it| matches!(it, Feature::Priorities | Feature::Groups);
         let has_keys =
             self.setup.queues[queue].kind == QueueType::Quorum || self.features(queue, 0).any(is_keyed);
         let has_tenants = self.features(queue, 0).any(|feature| feature == Feature::Tenants);
@@ -76,7 +76,7 @@ impl Model {
         Excuse::Requeue.covers(
             returns.any(|it| self.done_by(it.channel, it.sent) >= since)
                 || self.readers_of(queue, now()).any(is_taken_back),
-        ) || Excuse::Migration.covers(self.may_migrate(queue, since))
+        )
     }
 
     /// Of the messages that were there before a consumer, it gets those with a higher priority first.
@@ -88,8 +88,7 @@ impl Model {
         let has_priorities = (spec.has(Feature::Priorities)
             || spec.kind == QueueType::Quorum && !self.setup.is_rabbitmq)
             && !self.features(queue, 0).any(|it| matches!(it, Feature::Groups | Feature::Tenants));
-        // docs/guides/clusters.md: "Consumers first get the old messages, marked as redelivered, and then those published"
-        if !has_priorities || self.is_migrated(queue) || self.may_be_held_by_transfer(queue, message.sent) {
+        if !has_priorities || self.may_be_held_by_transfer(queue, message.sent) {
             return Ok(());
         }
         let lowest = self
@@ -112,8 +111,7 @@ impl Model {
     /// A purge or an expiry after that time cannot explain its loss.
     pub(super) fn passed_at(&self, id: MessageId, queue: QueueId) -> Option<Time> {
         let (this, place, lane_of) = (&self.messages[id], Place::Queue(queue), self.lanes(queue));
-        if this.copies.contains_key(&place) || !this.is_routed_at_once() || self.may_migrate(queue, this.sent)
-        {
+        if this.copies.contains_key(&place) || !this.is_routed_at_once() {
             return None;
         }
         let (_, next) = (id + 1..self.messages.len())

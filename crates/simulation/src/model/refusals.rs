@@ -9,7 +9,7 @@ const ISOLATION_TIMEOUT_MS: u64 = 20_000;
 
 impl Model {
     /// Whether a fault since a time is a reason for a node to refuse requests for these queues: it concerns the node itself,
-    /// the home of a queue, or two nodes, which may be the majority of a group.
+    /// the home of a transient queue, or enough nodes to be the majority of a group.
     pub(super) fn may_be_unavailable(
         &self,
         node: NodeId,
@@ -18,8 +18,8 @@ impl Model {
     ) -> bool {
         let faults = &self.history.faults;
         let harmed = faults.nodes(Harm::Refusals, since, now()) | faults.kept_outside(since);
-        let mut needed = queues.into_iter().filter_map(|queue| self.home_of(queue)).chain([node]);
-        harmed.count_ones() > 1 || needed.any(|node| harmed >> node & 1 == 1)
+        let mut needed = queues.into_iter().filter_map(|queue| self.transient_home(queue)).chain([node]);
+        harmed.count_ones() > self.setup.tolerated_failures() || needed.any(|node| harmed >> node & 1 == 1)
     }
 
     pub(crate) fn begin_rejoin(&mut self, node: NodeId) {
@@ -99,7 +99,7 @@ impl Model {
         match (code, commit, queue) {
             (404 | 406, ..) if is_missing => true,
             // No fault deletes a queue, and a missing leader or an outdated node is no reason for a final error.
-            (404, ..) if !text.contains("home node") && !text.contains("has stopped") => false,
+            (404, ..) if !text.contains("has stopped") => false,
             (406, Some(commit), Some(queue)) if text.contains("was returned") => {
                 self.may_be_returned(commit, queue)
             }
@@ -171,8 +171,7 @@ impl Model {
     /// Whether any commit of a channel may be refused, as far as one can tell without the text of the refusal.
     fn may_refuse_commits(&self, channel: ChannelId) -> bool {
         let (queues, opened) = (&self.setup.queues, self.channels[channel].opened);
-        let may_refuse =
-            |it| self.may_refuse(it) || self.may_migrate(it, opened) || !self.has_existed_since(it, opened);
+        let may_refuse = |it| self.may_refuse(it) || !self.has_existed_since(it, opened);
         // docs/guides/clusters.md: "Warren refuses that commit unless both queues happen to be stored together"
         let has_two_places = queues.iter().filter(|spec| spec.drops_duplicates()).count() > 1;
         queues.iter().any(QueueSpec::has_named_consumers)

@@ -91,7 +91,7 @@ impl Model {
             && !self.history.may_have_happened(Fact::Shovel(source, queue), true, 0)
             && !self.history.may_have_happened(Fact::Retry, true, 0)
             && !self.first_queues(delivery.id).contains(&queue)
-            && ![source, queue].into_iter().any(|it| self.gets_dead_letters(it) || self.is_migrated(it));
+            && ![source, queue].into_iter().any(|it| self.gets_dead_letters(it));
         Rule::MovedOnce.require(
             !has_one_way || !message.is_routed_at_once() || self.history.is_disturbed(message.sent, now()),
             || "jobs have repeated it without the flag redelivered".to_owned(),

@@ -57,7 +57,7 @@ impl Model {
                 .map(|_| "rejected"),
         );
         // docs/reference/queues-and-exchanges.md: "20 on quorum queues"
-        reasons.extend((failures >= 20 && self.may_be_replicated(queue)).then_some("delivery_limit"));
+        reasons.extend((failures >= 20 && spec.kind == QueueType::Quorum).then_some("delivery_limit"));
         reasons
     }
 
@@ -67,7 +67,7 @@ impl Model {
         if spec.has(Feature::RejectPublish) || self.may_get_moved_messages(queue) {
             return !spec.has(Feature::RejectPublish);
         }
-        let is_taken = message.confirmed.is_some() && message.is_routed_at_once() && !self.is_migrated(queue);
+        let is_taken = message.confirmed.is_some() && message.is_routed_at_once();
         // docs/reference/queues-and-exchanges.md: "removes the oldest message"
         // So earlier messages of its lane go first, and cannot push it out.
         let (lane_of, drops_head) = (self.lanes(queue), !spec.has(Feature::RejectPublishDlx));
@@ -100,7 +100,7 @@ impl Model {
     ///
     /// docs/reference/queues-and-exchanges.md: "Only a consumer's failure counts as a failed delivery."
     pub(crate) fn closed_by_broker(&mut self, channel: usize, code: u16, text: &str) {
-        let reasons = ["rejects publishes", "was returned to", "down or inaccessible", "due to timeout"];
+        let reasons = ["rejects publishes", "was returned to", "due to timeout"];
         if matches!(code, 320 | 541) || reasons.iter().any(|reason| text.contains(reason)) {
             self.channels[channel].is_blameless = true;
         }
@@ -138,7 +138,6 @@ impl Model {
         // docs/guides/undeliverable-messages.md: "pass the name of the queue that they should have reached"
         let may_lack_target = self.setup.queues[source].dead_letter_target().is_some()
             || !self.history.is_certain(Fact::Exists(source), 0, Time::MAX)
-            || self.is_migrated(source)
             || self.has_transfers(source)
             || self.history.is_disturbed(0, now());
         self.check(reason != "target_deleted" || may_lack_target, || {
@@ -235,21 +234,19 @@ impl Model {
 
     /// Whether a queue can have stored a message only once, whatever the flag `redelivered` says.
     ///
-    /// docs/guides/clusters.md: "A failure can duplicate a job while it is being moved, migrated,"
+    /// docs/guides/clusters.md: "A failure can duplicate a job while it is being moved"
     pub(super) fn has_one_copy(&self, id: MessageId, queue: QueueId) -> bool {
-        let sent = self.messages[id].sent;
-        let is_calm = !self.history.is_disturbed(sent, now());
         let has_one_way = match self.dead_letter_sources(id, queue)[..] {
             [] => !self.may_be_repeated(id),
             [source] => {
-                is_calm
+                !self.history.is_disturbed(self.messages[id].sent, now())
                     && !self.first_queues(id).contains(&queue)
                     && !self.is_on_cycle(source)
                     && self.has_one_copy(id, source)
             }
             _ => false,
         };
-        has_one_way && !self.may_be_transferred(id, queue) && (is_calm || !self.may_migrate(queue, sent))
+        has_one_way && !self.may_be_transferred(id, queue)
     }
 
     /// Whether jobs or shovels may ever have added messages to a queue, or held some.

@@ -81,8 +81,7 @@ impl Model {
                     self.check_rate(queue, Some(departure.1), count, burst)?;
                 }
                 Feature::SingleActiveConsumer => self.check_single_active(delivery, queue)?,
-                // The tenants are new to the successor in a migration.
-                Feature::Tenants if !self.is_migrated(queue) => self.check_turns(delivery, queue)?,
+                Feature::Tenants => self.check_turns(delivery, queue)?,
                 _ => {}
             }
         }
@@ -118,8 +117,7 @@ impl Model {
             self.may_be_leaving(channel) || self.may_lose_contact(channel, queue, since, now())
         };
         let may_be_active = former == this
-            || Excuse::LostContact.covers(self.shares[&queue].workers.iter().copied().any(may_be_lost))
-            || Excuse::Migration.covers(self.may_migrate(queue, since));
+            || Excuse::LostContact.covers(self.shares[&queue].workers.iter().copied().any(may_be_lost));
         Rule::SingleActiveConsumer
             .require(may_be_active, || format!("the consumer {former:?} is still active"))
     }
@@ -176,9 +174,7 @@ impl Model {
         Rule::PartitionHasOneWorker
             .require(other.is_none(), || format!("the worker {other:?} has not finished"))?;
         let certain = shares.changed + WORK_MS;
-        // In a migration the workers join the successor one after the other.
-        if self.is_migrated(queue)
-            || self.messages[delivery.id].sent < certain
+        if self.messages[delivery.id].sent < certain
             || self.history.is_disturbed(shares.changed, certain)
             || !self.has_existed_since(queue, 0)
             || self

@@ -43,7 +43,7 @@ names! { Rule:
 
 names! { Excuse:
     BadDisk, Duplicate, EarlierOffset, Expired, ExpiredAsUndeliverable, FaultOfAnyNode, ForgottenIds,
-    HeldByTransfer, LateDeadLetters, LostContact, Migration, NoAckInFlight, PurgedOrDeleted, PushedOut, Requeue,
+    HeldByTransfer, LateDeadLetters, LostContact, NoAckInFlight, PurgedOrDeleted, PushedOut, Requeue,
     SecondCopy, StaleDelivery, Transient, Unavailable, UnreadSettlement
 }
 

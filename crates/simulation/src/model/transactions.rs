@@ -125,7 +125,7 @@ impl Model {
         acks.filter_map(|(id, place, _)| {
             let (Place::Queue(queue), message) = (*place, &self.messages[*id]) else { return None };
             // docs/guides/clusters.md: "If a queue contains two copies of a job, each copy produces a result"
-            let may_be_there_twice = !self.has_one_copy(*id, queue) || self.may_migrate(queue, message.sent);
+            let may_be_there_twice = !self.has_one_copy(*id, queue);
             let spec = &self.setup.queues[queue];
             let is_certain = (spec.kind != QueueType::Stream || spec.has_named_consumers())
                 && !may_be_there_twice
