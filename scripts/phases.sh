@@ -31,7 +31,8 @@ fi
 # Runs a command as the phase $2, which takes about $1 minutes on two cores with empty caches, and returns its exit
 # code. The summary fails if any phase has. Bash ignores `set -e` in the command, which must return its failure itself.
 phase() {
-    local TIMEFORMAT='%R %U %S' times=$WARREN_TEST_RESULTS/times code=0
+    local TIMEFORMAT='%R %U %S' times code=0
+    times=$(mktemp "$WARREN_TEST_RESULTS/times.XXXXXX")
     say "$2 (up to about $1 min)"
     { time "${@:3}" 2>&3 || code=$?; } 3>&2 2>"$times"
     echo "$(tr , . <"$times") $code $2" >>"$WARREN_TEST_RESULTS/phases"

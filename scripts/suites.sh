@@ -28,13 +28,18 @@ cores=$(count_cores)
 # More tests at once would wait for the disk, and take gigabytes of memory.
 [ "$cores" -le 8 ] || cores=8
 
-# Builds the program under test unless one is given. Sets WARREN_TEST_BIN to its path, and also WARREN_BIN for the examples.
-ensure_program() {
-    if [ -z "${WARREN_TEST_BIN:-}" ]; then
-        phase 15 "building the program, unless scripts/run has" build_warren --quiet || exit
-        WARREN_TEST_BIN=$(absolute_path "$CARGO_TARGET_DIR/$WARREN_PROFILE/warren")
-    fi
+# Builds the program under test unless one is given.
+build_program() { [ -n "${WARREN_TEST_BIN:-}" ] || phase 15 "building the program, unless scripts/run has" build_warren --quiet; }
+
+# Sets WARREN_TEST_BIN to the path of the program under test, and also WARREN_BIN for the examples.
+name_program() {
+    WARREN_TEST_BIN=${WARREN_TEST_BIN:-$(absolute_path "$CARGO_TARGET_DIR/$WARREN_PROFILE/warren")}
     export WARREN_TEST_BIN WARREN_BIN=$WARREN_TEST_BIN
+}
+
+ensure_program() {
+    build_program || exit
+    name_program
 }
 
 # Runs $1 tests of amqp-tests at a time. The other arguments select them.

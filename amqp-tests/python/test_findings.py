@@ -164,8 +164,7 @@ def stage_incidents(stage):
     publish_invoice(1)
     publish_invoice(3)
 
-    # Not durable, because replicating a million messages would keep the cores from all other incidents.
-    channel.queue_declare("accounts", arguments={"x-message-group-property": "routing_key"})
+    stage.queue("accounts", {"x-message-group-property": "routing_key"})
     stage.consume("holds a group", "accounts", settle=None, prefetch=2)
     frames = [
         pika.frame.Method(channel.channel_number, pika.spec.Basic.Publish(routing_key="accounts")),

@@ -56,6 +56,14 @@ pub struct RequestBatch {
 }
 
 impl RequestBatch {
+    pub(crate) fn message_count(&self) -> u64 {
+        self.requests
+            .iter()
+            .filter_map(|request| request.operation.batch())
+            .map(|it| u64::from(it.count))
+            .sum()
+    }
+
     /// Returns the total size of all published messages.
     pub(crate) fn message_bytes(&self) -> usize {
         self.requests.iter().map(|request| request.operation.message_bytes()).sum()

@@ -44,7 +44,7 @@ fn without_the_section_a_node_has_no_cluster() {
     let cluster = parse("").unwrap();
     assert_eq!(cluster.advertise(cluster.bind), "127.0.0.1:25682");
     assert_eq!(cluster.minority, Minority::Block);
-    assert_eq!((cluster.groups, cluster.replicas, cluster.security.secret), (16, 3, None));
+    assert_eq!((cluster.groups, cluster.replicas, cluster.security.secret), (16, 0, None));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Keeps the leaders of a node in office while a group copies many megabytes.
+//! Keeps the leaders of a node in office while a group copies many megabytes, or takes very many messages at once.
 //!
 //! A commit of 60 MB is copied several times within one round. On a busy machine, that takes longer than the election timeout,
 //! and meanwhile neither this group nor the other tasks of its thread send heartbeats. The followers would elect new leaders
@@ -12,15 +12,27 @@ use tokio::time::sleep;
 use warren_platform::task;
 
 use super::GroupTask;
+use crate::inputs::GroupInput;
 use crate::peer::PeerMessage;
 
 /// After an input of this size, the rounds of the next [`LONG_ROUNDS_MS`] may be long: they execute, replicate and store it.
 const LARGE_INPUT_BYTES: usize = 8 << 20;
+/// The same after this number of messages in one round. With message groups, each takes some microseconds.
+const MANY_MESSAGES: u64 = 32 * 1024;
 const LONG_ROUNDS_MS: u64 = 10_000;
 
 impl GroupTask {
     pub(super) fn note_input_size(&mut self, bytes: usize) {
         if bytes >= LARGE_INPUT_BYTES {
+            self.long_rounds_until_ms = self.now_ms + LONG_ROUNDS_MS;
+        }
+    }
+
+    /// A new leader gets all requests that are in flight at once, so it would fall like its predecessor.
+    pub(super) fn note_message_count(&mut self, inputs: &[GroupInput]) {
+        let count =
+            |input: &GroupInput| if let GroupInput::Requests(it) = input { it.message_count() } else { 0 };
+        if inputs.iter().map(count).sum::<u64>() >= MANY_MESSAGES {
             self.long_rounds_until_ms = self.now_ms + LONG_ROUNDS_MS;
         }
     }

@@ -245,6 +245,7 @@ impl GroupTask {
         self.now_ms = now_ms;
         let mut inputs = std::mem::take(&mut self.inputs);
         self.mailbox.take(&mut inputs);
+        self.note_message_count(&inputs);
         for input in inputs.drain(..) {
             self.handle_input(input);
         }

@@ -204,7 +204,10 @@ impl ResourceMonitor {
 
     /// A file system that cannot allocate space is not asked again. A conversion has counted on the space of the reserve.
     async fn maintain_reserve(&mut self, spare_bytes: u64) {
-        if self.has_reserve_failed || self.shared.conversion.is_pending() || !disk_reserve::is_due(spare_bytes) {
+        if self.has_reserve_failed
+            || self.shared.conversion.is_pending()
+            || !disk_reserve::is_due(spare_bytes)
+        {
             return;
         }
         let shared = Arc::clone(&self.shared);

@@ -69,7 +69,7 @@ fn refused_changes_name_the_reason() {
         spec,
     });
     for (name, value, reason) in [
-        ("x-queue-type", string("quorum"), "ha-mode"),
+        ("x-queue-type", string("quorum"), "keeps its type"),
         ("x-max-priority", AMQPValue::LongInt(5), "warren move"),
         ("x-mesage-ttl", AMQPValue::Void, "no such argument"),
         ("x-overflow", string("drop-head"), "operator policy"),

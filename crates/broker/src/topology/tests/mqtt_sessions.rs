@@ -112,7 +112,7 @@ fn a_sleeping_session_collects_only_messages_for_qos_1() {
     fixture.run("c", ME, [release(0)]);
     fixture.run("d", OTHER, [claim(false, 60), subscribe(None, 1), release(0)]);
     assert_eq!(fixture.subscribers(), ["mqtt-subscription-dqos1"]);
-    assert!(fixture.topology.queue("/", "mqtt-subscription-dqos1").unwrap().is_replicated());
+    assert!(fixture.topology.queue("/", "mqtt-subscription-dqos1").unwrap().asks_for_replicas());
     assert!(matches!(fixture.topology.mqtt_subscriptions("/", "c", "amq.topic")[..], [(_, false)]));
 }
 
