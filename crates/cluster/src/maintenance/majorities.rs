@@ -29,14 +29,15 @@ pub async fn run(cluster: Arc<Cluster>) {
             if changes.changed().await.is_err() {
                 return;
             }
-        } else if let Some(AdminResponse::Status(status)) =
-            cluster.ask_manager(&AdminRequest::Status { queues: false }).await
-        {
-            *lock(&cluster.groups_without_majority) = without_majority(&status.groups, is_absent);
+        } else {
+            // A busy manager may refuse the request. The last result then stays until the next check.
+            if let Some(AdminResponse::Status(status)) =
+                cluster.ask_manager(&AdminRequest::Status { queues: false }).await
+            {
+                *lock(&cluster.groups_without_majority) = without_majority(&status.groups, is_absent);
+            }
             // Elections on other nodes are not among the changes.
             let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
-        } else {
-            return;
         }
     }
 }
