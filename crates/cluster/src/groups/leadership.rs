@@ -158,7 +158,8 @@ impl GroupTask {
             let entry = self.queues.get(id);
             entry.map(|entry| queue.set_options(warren_node::queues::shard::queue_options(entry))).is_some()
         });
-        // After a conversion, the former node of a queue may be no member of its group.
+        // A conversion leaves a queue's data on its former node. If that is no member of the group, nothing else would
+        // ever free the space.
         if row.applied == 0 && self.raft.group.last_index() == 0 && self.raft.group.damage() == Damage::None {
             queues.drain(..).for_each(|(id, _)| self.cold.delete_queue(id));
             self.cold.send();

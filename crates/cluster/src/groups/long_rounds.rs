@@ -28,7 +28,7 @@ impl GroupTask {
         }
     }
 
-    /// A new leader gets all requests that are in flight at once, so it would fall like its predecessor.
+    /// Counts all inputs of a round together, because a new leader gets every request in flight at once.
     pub(super) fn note_message_count(&mut self, inputs: &[GroupInput]) {
         let count =
             |input: &GroupInput| if let GroupInput::Requests(it) = input { it.message_count() } else { 0 };

@@ -202,7 +202,8 @@ impl ResourceMonitor {
         unclaimed_bytes.checked_sub(free_bytes_min).filter(|_| free_bytes_min > 0)
     }
 
-    /// A file system that cannot allocate space is not asked again. A conversion has counted on the space of the reserve.
+    /// A file system that cannot allocate space is not asked again. During a conversion, the reserve would take the space
+    /// that the copies need.
     async fn maintain_reserve(&mut self, spare_bytes: u64) {
         if self.has_reserve_failed
             || self.shared.conversion.is_pending()

@@ -100,7 +100,7 @@ impl Node {
                 () = self.shared.current_topology.until(|topology| topology.cluster_version() >= to) => {}
                 Err(error) = self.pass_stages() => return Err(error),
             }
-            self.delete_predecessors();
+            self.delete_orphans();
             self.shared.conversion.set_stage(None);
             let groups = self.cluster_member.iter().flat_map(|member| &member.cluster.groups);
             groups.for_each(|group| group.push(GroupInput::Converted));

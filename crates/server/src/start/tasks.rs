@@ -10,6 +10,7 @@ use warren_cluster::maintenance::{checkpoint, clock_monitor, compaction, resourc
 use warren_cluster::metadata::MetadataTask;
 use warren_node::base::containment::describe_panic;
 use warren_node::base::shared::{METADATA_SHARD, TRANSACTIONS_SHARD};
+use warren_node::queues::cold::ColdLink;
 use warren_node::queues::shard::{RecordSink, Shard, ShardStart};
 use warren_node::queues::transactions::Transactions;
 use warren_platform::task;
@@ -50,7 +51,7 @@ impl Node {
         self.shared.metadata_sync.advance(index_of(METADATA_SHARD));
         if self.cluster_member.is_none() {
             let index = index_of(METADATA_SHARD);
-            let cold = self.cold.link(Arc::clone(&self.shared.queues.all()[0]));
+            let cold = self.cold_link();
             let (shared, log) = (Arc::clone(&self.shared), self.log.clone());
             self.supervise("metadata", MetadataTask::new(shared, log, cold, index).run());
         }
@@ -78,6 +79,11 @@ impl Node {
         );
         let (clock, queues) = (self.shared.clock.clone(), Arc::clone(&self.shared.queues));
         self.supervise("clock", clock_monitor::run(clock, queues, self.shared.shutdown.clone()));
+    }
+
+    /// Returns a link to the cold store for a task that is no shard. It loads no chunks, so the mailbox stays unused.
+    pub(super) fn cold_link(&self) -> ColdLink {
+        self.cold.link(Arc::clone(&self.shared.queues.all()[0]))
     }
 
     /// Wraps a task that goes through all objects of a vhost, so that clients do not wait for its thread.

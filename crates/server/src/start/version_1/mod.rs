@@ -63,7 +63,7 @@ impl ConversionStep {
 
 impl Node {
     pub(super) fn add_conversion_handlers(&self, handlers: &mut Handlers) {
-        let cold = self.cold.link(Arc::clone(&self.shared.queues.all()[0]));
+        let cold = self.cold_link();
         let originals = Arc::new(Originals::new(Arc::clone(&self.shared), cold));
         handlers.add::<MeasureQueues>(&originals);
         handlers.add::<ReadQueues>(&originals);
@@ -120,10 +120,9 @@ impl Node {
         self.with_store(|store| ConversionStep::Copied.write(store)).await
     }
 
-    /// Frees the space of the queues that the new version does not have. After a crash, the next recovery does that.
-    pub(super) fn delete_predecessors(&self) {
-        let (topology, cold) =
-            (self.shared.topology(), self.cold.link(Arc::clone(&self.shared.queues.all()[0])));
+    /// Deletes the stored queues that the topology does not have, such as predecessors. After a crash, the next recovery does that.
+    pub(super) fn delete_orphans(&self) {
+        let (topology, cold) = (self.shared.topology(), self.cold_link());
         cold.run_after_writes(move |store| {
             let (mut batch, mut next) = (ColdBatch::new(), 0);
             while let Some(id) = store.queue_from(next)?.filter(|id| *id < topology.next_queue_id().0) {
@@ -158,11 +157,7 @@ impl Node {
     }
 
     fn copier<'a>(&'a self, groups: &'a BTreeSet<GroupId>) -> Copier<'a> {
-        Copier {
-            shared: &self.shared,
-            cold: self.cold.link(Arc::clone(&self.shared.queues.all()[0])),
-            groups,
-        }
+        Copier { shared: &self.shared, cold: self.cold_link(), groups }
     }
 
     /// Runs a job after all earlier writes to the cold store. Its error stops the node.
