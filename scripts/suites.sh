@@ -14,10 +14,6 @@ CLUSTER_DIFFERENCES=(
     # it is undeliverable, and its deduplication ID is durable.
     dead_letters::undeliverable::transient_messages_and_those_that_users_drop_on_purpose_are_only_counted
     publishers::ways::a_persistent_message_is_no_duplicate_of_a_transient_one
-    # The leader of a queue cannot see the other queues of a channel, so the client's node applies a global prefetch. Each
-    # consumer takes messages from its queue in advance, which then do not count as ready, and consumers with no-ack never wait.
-    consumers::qos::consumers_of_one_queue_alternate_under_a_global_limit
-    consumers::qos::a_reached_global_limit_also_stops_consumers_with_no_ack
 )
 
 # This test records the answers of a real RabbitMQ, with which the others compare; scripts/conformance runs it.

@@ -68,6 +68,9 @@ fn a_policy_says_what_it_will_do_and_leaves_existing_messages_where_they_are() {
         warnings("^durable$", json!({"ha-mode": "nodes", "ha-params": ["node1"]})),
         json!([no_choice])
     );
+    let policy = json!({"name": "m", "pattern": "", "definition": {"ha-mode": "exactly", "ha-params": 2}});
+    let report = api.post("/definitions/%2F?dry_run=true", &json!({"policies": [policy]})).1.to_string();
+    assert!(report.contains(too_late) && report.contains(too_few), "{report}");
 
     let queues = ["durable", "transient"];
     for queue in queues {

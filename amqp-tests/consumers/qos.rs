@@ -204,6 +204,35 @@ fn consumers_of_one_queue_alternate_under_a_global_limit() {
     assert_eq!(served, ["one", "two", "one", "two", "one", "two"]);
 }
 
+// behaviour 167
+#[test]
+fn a_full_channel_takes_no_message_in_advance() {
+    let (conn, other) = (Conn::open(), Conn::open());
+    let (ch, idle) = (conn.channel(1), other.channel(1));
+    let [busy, jobs] = [unique("busy"), unique("jobs")];
+    ch.qos(0, 1, true).ok();
+    for queue in [&busy, &jobs] {
+        ch.queue_declare(queue).durable().arg("x-max-priority", 9).ok();
+        ch.consume(queue, queue).ok();
+    }
+    ch.put(&busy, "long job");
+    let long_job = ch.delivery();
+    fill(ch, &jobs, 3);
+    ch.await_ready(&jobs, 3);
+    let first = idle.get_soon(&jobs);
+    assert_eq!((&*first.text(), first.redelivered), ("1", false));
+    assert_eq!(ch.queue_purge(&jobs).ok().count(), 2);
+    ch.publish("", &jobs, "low").send();
+    ch.publish("", &jobs, "high").props(Props { priority: Some(9), ..Props::default() }).send();
+    ch.await_ready(&jobs, 2);
+    ch.ack(long_job.tag).send();
+    assert_eq!(ch.delivery().text(), "high");
+    for queue in [&busy, &jobs] {
+        ch.cancel(queue).ok();
+        ch.queue_delete(queue).ok();
+    }
+}
+
 // behaviour 168: as in RabbitMQ's classic queues
 #[test]
 fn a_reached_global_limit_also_stops_consumers_with_no_ack() {

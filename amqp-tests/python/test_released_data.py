@@ -154,6 +154,7 @@ STAGE_LINES = {
     "ready": "stage=Ready",
     "converting": "stage=Converting",
     "copying": "stage=Copying",
+    "merging": "stage=Merging",
     "converted": "stage=Converted",
     "end": "the data is converted",
 }

@@ -2,29 +2,12 @@
 
 use tempfile::TempDir;
 
-const LIBRARY: &str = r#"
-#define _GNU_SOURCE
-#include <dlfcn.h>
-#include <signal.h>
-#include <stdatomic.h>
-#include <stdlib.h>
-
-static atomic_int syncs;
-
-static int count(const char *name, int file) {
-    if (++syncs == atoi(getenv("KILL_AT_SYNC"))) raise(SIGKILL);
-    return ((int (*)(int))dlsym(RTLD_NEXT, name))(file);
-}
-int fsync(int file) { return count("fsync", file); }
-int fdatasync(int file) { return count("fdatasync", file); }
-"#;
-
 /// The compiled library.
 pub(crate) struct KillAtSync(TempDir);
 
 impl KillAtSync {
     pub(crate) fn compile() -> Self {
-        Self(super::preload::compile(LIBRARY))
+        Self(super::preload::compile(include_str!("kill_at_sync.c")))
     }
 
     /// Returns the environment of a process that is killed before the sync with this number, counted from 1.

@@ -25,6 +25,8 @@ pub enum Settlement {
     /// Such reasons repeat without regard to the message. If they counted as failures, an unstable link or a full queue
     /// of results would use up the delivery limit of all prefetched messages within seconds.
     Withdraw,
+    /// Like [`Self::Withdraw`], for a first delivery that the client's node has not passed on. The message stays unmarked.
+    Unseen,
 }
 
 impl Settlement {

@@ -24,7 +24,7 @@ const QUIET_MS: u64 = 1_000;
 const TRANSFER_MS: u64 = 20_000;
 /// Time after which the statistics of all nodes show a change.
 const REPORT_MS: u64 = 1_200;
-/// The grace period of replicated auto-delete queues, and time for the changes of leaders that restart it.
+/// The grace period of mirrored auto-delete queues, and time for the changes of leaders that restart it.
 const GRACE_MS: u64 = 45_000;
 const OBSERVER: ClientSpec = ClientSpec::plain(0);
 

@@ -29,6 +29,8 @@ pub struct Options {
     pub logs_high_water_marks: bool,
     /// Delete the queue with its last consumer.
     pub auto_delete: bool,
+    /// A replicated auto-delete queue is also deleted if no consumer returns after a failure.
+    pub has_grace_period: bool,
     /// Whether messages leave as dead letters: to a dead-letter exchange, or to the exchange that has delayed them.
     pub dead_letters: bool,
     /// The priorities of the queue type, or those of `x-max-priority`. `None` ignores priorities.

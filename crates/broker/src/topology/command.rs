@@ -155,6 +155,8 @@ pub enum Command {
     MqttSession(Box<SessionCommand>),
     /// Ends the MQTT sessions of a vhost that have expired at this time, in Unix milliseconds.
     EndMqttSessions { vhost: String, now_ms: u64 },
+    /// Only in the conversion of cluster version 1, when all members have copied the predecessors.
+    KeepPredecessors,
 }
 
 /// The destination of a binding.

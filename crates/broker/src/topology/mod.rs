@@ -299,6 +299,7 @@ impl Topology {
             Command::ForgetNode { node } => Ok(self.forget_node(node)),
             Command::StartMigration { id } => Ok(self.start_migration(id)),
             Command::CompleteMigration { id } => Ok(self.complete_migration(id)),
+            Command::KeepPredecessors => Ok(self.keep_predecessors()),
             Command::RaiseClusterVersion { version } => Ok(self.raise_cluster_version(version)),
         }
     }

@@ -19,6 +19,9 @@ use crate::versions;
 /// A queue with a higher `x-max-priority` got no successor.
 const PRIORITY_MAX: u8 = 127;
 
+/// The node of a predecessor that all members of its group have copied. No member has this ID, so none takes it along.
+const EVERY_MEMBER: NodeId = 0;
+
 /// The mark of a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationState {
@@ -108,6 +111,18 @@ impl Topology {
             Some(QueueEntry { migration, ..QueueEntry::clone(queue) })
         });
         self.change_queues(completed.into_iter().collect())
+    }
+
+    /// Keeps the predecessors, even if their nodes are forgotten later.
+    pub(super) fn keep_predecessors(&mut self) -> Outcome {
+        let kept = |queue: &Arc<QueueEntry>| {
+            let migration = queue.migration?;
+            let (id, _) = migration.predecessor.filter(|(_, node)| queue.durable && *node != EVERY_MEMBER)?;
+            let migration = Some(MigrationState { predecessor: Some((id, EVERY_MEMBER)), ..migration });
+            Some(QueueEntry { migration, ..QueueEntry::clone(queue) })
+        };
+        let queues = self.queues.iter().filter_map(kept).collect();
+        self.change_queues(queues)
     }
 
     /// Ends the migrations whose predecessors are deleted. Their successors stay.

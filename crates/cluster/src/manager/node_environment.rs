@@ -212,7 +212,9 @@ impl Environment for NodeEnvironment {
 
     fn unreplicated_queues(&self, node: NodeId) -> Vec<String> {
         let queues = self.shared.topology().unreplicated_queues().into_iter().filter(|it| it.node == node);
-        queues.map(|it| describe_object("queue", &it.entry.name, &it.entry.vhost)).collect()
+        // A policy has replicated the later messages of such a queue, and they stay.
+        let part = |is_predecessor| if is_predecessor { "the unreplicated part of queue" } else { "queue" };
+        queues.map(|it| describe_object(part(it.is_predecessor), &it.entry.name, &it.entry.vhost)).collect()
     }
 
     fn rescue_node(&self) {

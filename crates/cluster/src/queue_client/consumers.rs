@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use warren_broker::arguments::StreamStart;
 use warren_broker::batch;
+use warren_broker::channel::unacked::Settlement;
 use warren_broker::ids::QueueId;
 use warren_broker::maps::Map;
 use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, SeqRange};
@@ -13,7 +14,10 @@ use warren_node::base::inputs::{ClientInput, ClientLink};
 use warren_node::base::requests::QueueRequest;
 use warren_protocol::translation::Credit;
 
+use super::turn::{Reservation, Turn};
 use crate::queue_server::remote_sessions::UnackedDeliveries;
+
+const UNLIMITED: Credit = Credit { limit: u64::MAX, drains: false };
 
 /// A consumer of a local client.
 #[derive(Debug)]
@@ -32,8 +36,9 @@ pub(super) struct AttachedConsumer {
     received_below: u64,
     is_confirmed: bool,
     pub(super) state: ConsumerState,
-    /// Deliveries that the client cannot receive yet: the consumer is not confirmed, or the channel's shared
-    /// prefetch limit is reached.
+    turn: Turn,
+    /// Deliveries that the client cannot receive yet. They wait here for the consumer's confirmation. Those of a stream are
+    /// copies, and also wait for a place in the channel's shared prefetch limit.
     withheld: VecDeque<Delivery>,
     /// With `no_ack`: messages that the client has received, and that this node must still acknowledge.
     arrived: SeqSet,
@@ -66,10 +71,44 @@ impl AttachedConsumer {
         self.spec.credit = Some(credit);
     }
 
-    /// Ends the credit, which the next leader would otherwise use after the client has given it up.
-    pub(super) fn report_drained(&mut self) {
-        self.set_credit(Credit::default());
-        self.client.mailbox.push(ClientInput::Drained(self.spec.id));
+    /// The server has ended the credit. Returns the next one, if it is due at once.
+    pub(super) fn end_credit(&mut self) -> Option<Credit> {
+        if self.spec.credit.is_some() {
+            // The next leader would otherwise use the credit after the client has given it up.
+            self.set_credit(Credit::default());
+            self.client.mailbox.push(ClientInput::Drained(self.spec.id));
+        }
+        let Turn::Draining(reservation) = &self.turn else { return None };
+        let is_free = self.state == ConsumerState::Active
+            && (reservation.places() > 0 || !self.spec.shared.is_limited());
+        self.turn = if is_free { Turn::Free } else { Turn::Waiting };
+        is_free.then_some(UNLIMITED)
+    }
+
+    /// Returns the credit for the places that a waiting consumer could get.
+    pub(super) fn take_turn(&mut self) -> Option<Credit> {
+        if !matches!((&self.turn, self.state), (Turn::Waiting, ConsumerState::Active)) {
+            return None;
+        }
+        if !self.spec.shared.is_limited() {
+            self.turn = Turn::Free;
+            return Some(UNLIMITED);
+        }
+        let reservation = Reservation::of_free_places(&self.spec, &self.client)?;
+        let limit = self.spec.delivered + reservation.places();
+        self.turn = Turn::Draining(reservation);
+        Some(Credit { limit, drains: true })
+    }
+
+    /// Refuses the deliveries in flight. Returns the credit that stops the server, unless it has been stopped.
+    fn lose_turn(&mut self) -> Option<Credit> {
+        let was_free = match self.turn {
+            Turn::Waiting => return None,
+            Turn::Draining(_) => false,
+            Turn::Free => true,
+        };
+        self.turn = Turn::Draining(Reservation::empty(&self.spec, &self.client));
+        (was_free && self.state == ConsumerState::Active).then_some(Credit { limit: 0, drains: true })
     }
 
     /// Sends a delivery to the client, or withholds it.
@@ -92,7 +131,7 @@ impl AttachedConsumer {
     fn deliver_allowed(&mut self, mut delivery: Delivery) -> Option<Delivery> {
         let allowed = match self.state {
             ConsumerState::Requested | ConsumerState::Cancelled => 0,
-            ConsumerState::Active | ConsumerState::Suspended => self.reserve_prefetch(delivery.entries.len()),
+            ConsumerState::Active | ConsumerState::Suspended => self.occupy_places(delivery.entries.len()),
         };
         let (consumer, entries) = (delivery.consumer, delivery.entries.split_off(allowed));
         let rest = (!entries.is_empty()).then(|| Delivery { consumer, data: delivery.data.clone(), entries });
@@ -109,23 +148,48 @@ impl AttachedConsumer {
         rest
     }
 
-    /// Counts messages against the channel's shared prefetch limit and returns how many are allowed.
-    /// Consumers without acknowledgements are not limited.
-    fn reserve_prefetch(&self, count: usize) -> usize {
-        if self.spec.no_ack {
-            return count;
+    /// Counts messages against the channel's shared prefetch limit and returns how many are allowed. A delivery without
+    /// acknowledgement needs a free place but does not occupy it, as in RabbitMQ.
+    fn occupy_places(&mut self, count: usize) -> usize {
+        let shared = &self.spec.shared;
+        match &mut self.turn {
+            Turn::Waiting => 0,
+            Turn::Draining(reservation) if self.spec.no_ack => usize::from(reservation.places() > 0) * count,
+            Turn::Draining(reservation) => usize::try_from(reservation.occupy(count as u64)).unwrap_or(count),
+            Turn::Free if self.spec.no_ack => usize::from(shared.has_capacity()) * count,
+            Turn::Free if shared.is_limited() => (0..count).take_while(|_| shared.try_take()).count(),
+            Turn::Free => {
+                shared.take_many(count as u64);
+                count
+            }
         }
-        if self.spec.shared.is_limited() {
-            return (0..count).take_while(|_| self.spec.shared.try_take()).count();
-        }
-        self.spec.shared.take_many(count as u64);
-        count
     }
 
-    /// Returns the withheld messages and removes them.
-    pub(super) fn take_withheld(&mut self) -> Vec<SeqRange> {
-        let withheld = std::mem::take(&mut self.withheld);
-        withheld.iter().flat_map(|delivery| &delivery.entries).map(|entry| (entry.seq, 1)).collect()
+    /// Removes the withheld messages, and returns the settlements that put them back as they were.
+    pub(super) fn take_withheld(&mut self) -> impl Iterator<Item = (Settlement, Vec<SeqRange>)> + use<> {
+        let (mut unmarked, mut marked) = (SeqSet::default(), SeqSet::default());
+        for entry in self.withheld.drain(..).flat_map(|delivery| delivery.entries) {
+            let seqs = if entry.redelivered { &mut marked } else { &mut unmarked };
+            seqs.extend(std::iter::once(entry.seq));
+        }
+        [(Settlement::Withdraw, marked.ranges()), (Settlement::Unseen, unmarked.ranges())]
+            .into_iter()
+            .filter(|(_, ranges)| !ranges.is_empty())
+    }
+
+    /// Counts the withheld messages as the server has, so that a later credit leaves out none of its places.
+    pub(super) fn count_withheld(&mut self) {
+        self.spec.delivered += self.withheld.iter().map(|it| it.entries.len() as u64).sum::<u64>();
+    }
+
+    /// Whether the consumer has messages that must go back to the queue.
+    pub(super) fn has_surplus(&self) -> bool {
+        self.has_withheld()
+            && match self.state {
+                ConsumerState::Requested => false,
+                ConsumerState::Active => self.spec.stream.is_none(),
+                ConsumerState::Suspended | ConsumerState::Cancelled => true,
+            }
     }
 
     /// Returns the messages that this node must acknowledge for a client with `no_ack`, and removes them.
@@ -148,6 +212,10 @@ impl AttachedConsumer {
     /// Changes the state and sends withheld deliveries that are now allowed.
     pub(super) fn set_state(&mut self, state: ConsumerState) {
         self.state = state;
+        // The credit of a suspended consumer is never answered.
+        if matches!(self.turn, Turn::Draining(_)) {
+            self.turn = Turn::Waiting;
+        }
         self.deliver_withheld();
     }
 
@@ -186,7 +254,7 @@ impl AttachedConsumer {
 }
 
 /// Returns the stricter of two prefetch limits; 0 means no limit. The server does not know the shared limit
-/// of a channel. Applying it to each consumer bounds the number of withheld messages.
+/// of a channel. Applying it to each consumer bounds the surplus, and a channel with one consumer has none.
 fn stricter_limit(own: u16, shared: u16) -> u16 {
     match (own, shared) {
         (0, limit) | (limit, 0) => limit,
@@ -227,6 +295,7 @@ impl AttachedConsumers {
             received_below: 0,
             is_confirmed: false,
             state: ConsumerState::Requested,
+            turn: Turn::Free,
             withheld: VecDeque::new(),
             arrived: SeqSet::default(),
         };
@@ -275,8 +344,28 @@ impl AttachedConsumers {
     /// Drops withheld deliveries of an ended attempt, so that the server repeats them.
     pub(super) fn clear_withheld(&mut self, unacked: &mut UnackedDeliveries) {
         for attached in self.by_arrival.values_mut().filter(|attached| attached.has_withheld()) {
-            unacked.discard(attached.queue, attached.spec.id, &attached.take_withheld());
+            for (_, ranges) in attached.take_withheld() {
+                unacked.discard(attached.queue, attached.spec.id, &ranges);
+            }
         }
+    }
+
+    /// Stops the consumers that this one's channel has on its queue, and returns the credits for that. Any of them could
+    /// otherwise get a later message before the surplus of this one.
+    pub(super) fn end_turns_beside(&mut self, id: ConsumerId) -> Vec<(ConsumerId, Credit)> {
+        let Some((queue, shared)) = self.get(id).map(|it| (it.queue, Arc::clone(&it.spec.shared))) else {
+            return Vec::new();
+        };
+        let is_beside = |it: &&mut AttachedConsumer| {
+            it.queue == queue && it.is_confirmed && Arc::ptr_eq(&it.spec.shared, &shared)
+        };
+        let beside = self.by_arrival.values_mut().filter(is_beside);
+        beside.filter_map(|attached| Some((attached.spec.id, attached.lose_turn()?))).collect()
+    }
+
+    /// Frees the reserved places for the channels' other queues. The next server starts each consumer without a credit.
+    pub(super) fn forget_turns(&mut self) {
+        self.by_arrival.values_mut().for_each(|attached| attached.turn = Turn::Free);
     }
 
     /// Tells a client that it has lost its deliveries. An unnamed consumer of a stream has none to lose: it

@@ -133,6 +133,7 @@ impl QueueClient {
     pub(super) fn disconnect(&mut self) {
         self.discovery.disconnect(self.now_ms);
         self.leader_loss.since_ms.get_or_insert(self.now_ms);
+        self.consumers.forget_turns();
         if !self.is_replicated() {
             return self.node_lost();
         }

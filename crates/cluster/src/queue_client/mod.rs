@@ -15,6 +15,7 @@
 //! - `in_flight`: incomplete requests
 //! - `sender`: sends them
 //! - `consumers`: consumers to restore
+//! - `turn`: their shares of a prefetch limit
 //! - `leader_discovery`: finds the leader
 //! - `leader_loss`: behaviour without a server
 
@@ -27,6 +28,7 @@ mod responses;
 mod sender;
 #[cfg(test)]
 pub(super) mod tests;
+mod turn;
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -11,6 +11,7 @@ use warren_broker::source::Source;
 use warren_node::base::inputs::ShardInput;
 use warren_node::base::refused_publishes::RefusalReason;
 use warren_node::base::requests::{Leadership, QueueRequest, ReplyTo};
+use warren_protocol::translation::Credit;
 
 use super::QueueClient;
 use super::consumers::ConsumerState;
@@ -116,9 +117,33 @@ impl QueueClient {
             return;
         }
         attached.deliver_withheld();
+        let credit = attached.take_turn();
         if let Some(prefetch) = limit {
             self.submit(queue, QueueRequest::SetPrefetch(consumer, prefetch), ReplyTo::None);
         }
+        self.grant(queue, credit.map(|credit| (consumer, credit)));
+    }
+
+    /// Sends credits that last only for this attempt.
+    pub(super) fn grant(&mut self, queue: QueueId, credits: impl IntoIterator<Item = (ConsumerId, Credit)>) {
+        for (consumer, credit) in credits {
+            self.submit(queue, QueueRequest::SetCredit(consumer, credit), ReplyTo::None);
+        }
+    }
+
+    /// Settles the deliveries of a consumer that its client will not settle: its surplus, and those with `no_ack`.
+    pub(super) fn settle_for_client(&mut self, consumer: ConsumerId) {
+        if let Some(attached) = self.consumers.get_mut(consumer).filter(|attached| attached.has_surplus()) {
+            let queue = attached.queue;
+            if attached.state == ConsumerState::Active {
+                attached.count_withheld();
+                // First, or the server would deliver the same messages again.
+                let credits = self.consumers.end_turns_beside(consumer);
+                self.grant(queue, credits);
+            }
+            self.requeue_withheld(consumer);
+        }
+        self.acknowledge_arrived(consumer);
     }
 
     pub(super) fn settle(
@@ -151,7 +176,7 @@ impl QueueClient {
     }
 
     /// Acknowledges the messages that were passed to a client with `no_ack`.
-    pub(super) fn acknowledge_arrived(&mut self, consumer: ConsumerId) {
+    fn acknowledge_arrived(&mut self, consumer: ConsumerId) {
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
         let (queue, ranges) = (attached.queue, attached.take_arrived());
         if !ranges.is_empty() {
@@ -163,9 +188,9 @@ impl QueueClient {
     pub(super) fn requeue_withheld(&mut self, consumer: ConsumerId) {
         // A client may still suspend or cancel a consumer that the server has cancelled.
         let Some(attached) = self.consumers.get_mut(consumer) else { return };
-        let (queue, ranges) = (attached.queue, attached.take_withheld());
-        if !ranges.is_empty() {
-            self.settle(queue, consumer, Settlement::Withdraw, ranges);
+        let queue = attached.queue;
+        for (kind, ranges) in attached.take_withheld() {
+            self.settle(queue, consumer, kind, ranges);
         }
     }
 

@@ -6,7 +6,6 @@ use warren_node::base::commit::CommitRefusal;
 use warren_node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
 
 use super::QueueClient;
-use super::consumers::ConsumerState;
 use super::in_flight::PendingRequest;
 use crate::queue_requests::{Response, ResponseBatch};
 
@@ -55,7 +54,10 @@ impl QueueClient {
                 }
             }
             Response::Drained(id) => {
-                self.consumers.get_mut(id).into_iter().for_each(|attached| attached.report_drained());
+                if let Some(attached) = self.consumers.get_mut(id) {
+                    let (queue, credit) = (attached.queue, attached.end_credit());
+                    self.grant(queue, credit.map(|credit| (id, credit)));
+                }
             }
             Response::ConsumerCancelled(id) => {
                 self.requeue_withheld(id);
@@ -90,11 +92,7 @@ impl QueueClient {
             self.unacked.add(attached.queue, consumer, delivery.entries.iter().map(|entry| entry.seq));
         }
         attached.deliver(delivery);
-        if matches!(attached.state, ConsumerState::Suspended | ConsumerState::Cancelled) {
-            // The client never receives these messages, so it cannot settle them.
-            self.requeue_withheld(consumer);
-        }
-        self.acknowledge_arrived(consumer);
+        self.settle_for_client(consumer);
     }
 
     fn complete(&mut self, number: u64) {
@@ -139,7 +137,7 @@ impl QueueClient {
                     self.cancel(queue, spec.id, ReplyTo::None);
                 } else if let Some(attached) = self.consumers.get_mut(spec.id) {
                     attached.activate();
-                    self.acknowledge_arrived(spec.id);
+                    self.settle_for_client(spec.id);
                 }
             }
             (

@@ -88,7 +88,7 @@ impl StartImport {
         tracing::info!("importing the definitions of management.load_definitions");
         for file in files {
             self.control.cluster().wait_for_majority().await;
-            match import_to(Target::Start(self), &file, None, None).await {
+            match import_to(Target::Start(self), &file, None, None, None).await {
                 Ok(report) => report.objects.into_iter().for_each(|object| self.record(object)),
                 Err(error) => {
                     self.has_failed = true;

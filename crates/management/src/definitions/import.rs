@@ -15,6 +15,7 @@ use super::at_start::StartImport;
 use super::boundary::{Boundary, BoundaryCheck};
 use super::report::{ImportOutcome, ImportReport, ReportedObject};
 use super::section::{BINDING, QUEUE, SECTIONS, Section, unknown_keys};
+use super::settings::explain_mirroring;
 use super::step::{Context, ImportStep};
 use super::updates::Update;
 
@@ -49,10 +50,11 @@ pub async fn import(
     update: Option<Update<'_>>,
 ) -> Result<ImportReport, String> {
     if mode == Mode::Import {
-        return import_to(Target::Node(control.clone()), file, only, update).await;
+        return import_to(Target::Node(control.clone()), file, only, update, Some(control)).await;
     }
     let copy = Topology::restore(MailboxLayout::single_node(1), control.topology().rows().into_iter());
-    import_to(Target::Copy(&mut copy.map_err(|error| error.to_string())?), file, only, update).await
+    import_to(Target::Copy(&mut copy.map_err(|error| error.to_string())?), file, only, update, Some(control))
+        .await
 }
 
 /// Like [`import`], but changes only a topology that no node uses. It never has to wait.
@@ -64,14 +66,16 @@ pub async fn dry_run(
     file: &Value,
     only: Option<Boundary<'_>>,
 ) -> Result<ImportReport, String> {
-    import_to(Target::Copy(copy), file, only, None).await
+    import_to(Target::Copy(copy), file, only, None, None).await
 }
 
+/// `running` is the node whose queues and members the notes describe, even in a dry run.
 pub(super) async fn import_to(
     mut target: Target<'_>,
     file: &Value,
     only: Option<Boundary<'_>>,
     update: Option<Update<'_>>,
+    running: Option<&Control>,
 ) -> Result<ImportReport, String> {
     let file = sections(file)?;
     let check = only.map(|boundary| target.read(|topology| BoundaryCheck::new(boundary, topology)));
@@ -98,6 +102,9 @@ pub(super) async fn import_to(
         for objects in objects.chunks(BATCH_SIZE) {
             let mut steps = section.steps(objects, context);
             steps.iter_mut().for_each(|step| step.review(check.as_ref()));
+            if let Some(control) = running {
+                steps.iter_mut().for_each(|step| explain_mirroring(step, control));
+            }
             target.read(|topology| match update {
                 Some(_) => updates.extend(steps.extract_if(.., |step| step.difference(topology).is_some())),
                 None => steps.iter_mut().for_each(|step| step.skip_if_different(topology)),

@@ -4,6 +4,7 @@ use serde_json::Value;
 use warren_broker::policy::{PolicyScope, PolicySpec};
 use warren_broker::shovel::{Component, ParameterSpec};
 use warren_broker::topology::{Command, VhostLimits};
+use warren_server::Control;
 
 use super::fields::{Fields, limits};
 use super::step::{Context, ImportStep};
@@ -67,6 +68,17 @@ fn with_policy(
         definition: table_from_json(definition)?,
     };
     Ok(ImportStep { notes: notes(&spec), ..step }.with(Command::SetPolicy { vhost, scope, name, spec }))
+}
+
+/// Adds to a policy with `ha-mode` what `warren set policy` would say about it.
+pub(super) fn explain_mirroring(step: &mut ImportStep, control: &Control) {
+    if let [Command::SetPolicy { vhost, scope, name, spec }] = &step.commands[..]
+        && spec.definition.contains_key(MIRRORING)
+        // The command itself reports the faults of a policy.
+        && let Ok(preview) = control.preview_policy(vhost, *scope, name, spec.clone())
+    {
+        step.notes.extend(preview.warnings);
+    }
 }
 
 /// Returns notes on settings that behave differently in Warren.

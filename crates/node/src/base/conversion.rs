@@ -22,6 +22,8 @@ pub enum ConversionStage {
     Converting,
     /// The node's log is empty, and its queues no longer change, so that other nodes can copy them.
     Copying,
+    /// The node has all copies, and needs no other node's data any more.
+    Merging,
     /// The node's data is converted and durable.
     Converted,
 }

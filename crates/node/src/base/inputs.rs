@@ -42,6 +42,8 @@ pub enum ClientInput {
     StreamPosition(ConsumerId, u64),
     /// The credit of this consumer has ended after the deliveries before this input.
     Drained(ConsumerId),
+    /// The shared prefetch limit of this channel has free places, which its consumers may not have been offered.
+    PrefetchHasRoom(u16),
     /// A queue has stored these publishes (`true`) or rejected them.
     Confirmed(PendingConfirms, bool),
     /// The mandatory publish to which its sender has given this number must be returned when it is confirmed.

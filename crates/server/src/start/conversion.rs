@@ -8,8 +8,9 @@
 //! 2. `Ready`: the node raises the version in `FORMAT`. Up to here, the earlier release can still use the directory.
 //! 3. `Converting`: the node empties its log. All directories are marked by now. Otherwise the operator could restart a
 //!    majority with the earlier release, which would append old entries to logs whose replicas are converted elsewhere.
-//! 4. `Copying`: the node fetches what it needs from the others, and rewrites its data.
-//! 5. `Converted`: the node raises the version of the topology, which ends the conversion on all nodes.
+//! 4. `Copying`: the node fetches what it needs from the others.
+//! 5. `Merging`: the node rewrites its data.
+//! 6. `Converted`: the node raises the version of the topology, which ends the conversion on all nodes.
 //!
 //! The stage is not stored. A node that restarts before its topology has the new version begins again, while the others wait
 //! for it. So every step must be idempotent, and must accept data that it has rewritten in part.
@@ -119,6 +120,8 @@ impl Node {
         self.release_queues().await?;
         self.enter(ConversionStage::Copying).await;
         self.copy_queues().await?;
+        self.enter(ConversionStage::Merging).await;
+        self.merge_successors().await?;
         self.enter(ConversionStage::Converted).await;
         while let Err(error) = upgrade::raise(&self.shared, oldest_version()).await {
             tracing::warn!(error, "conversion: cannot raise the cluster version yet; trying again");

@@ -225,8 +225,8 @@ impl Channel {
         model.reads(place, self.id);
         let id = if let Place::Queue(id) = place { Some(id) } else { None };
         let removal = id.filter(|_| no_ack).map(|id| model.asks(Fact::NoAck(id), true));
-        let deletion =
-            id.filter(|_| queue.has(Feature::AutoDelete)).map(|id| model.deletes(id, Origin::LastConsumer));
+        let origin = Origin::LastConsumer { is_mirrored: queue.has(Feature::Mirrored) };
+        let deletion = id.filter(|_| queue.has(Feature::AutoDelete)).map(|id| model.deletes(id, origin));
         let consuming_since = self.consuming_since(place).unwrap_or_else(now);
         self.consumers.push(Consumer {
             place,

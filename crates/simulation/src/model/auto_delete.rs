@@ -1,4 +1,4 @@
-//! An auto-delete queue is deleted when its consumers are gone: a replicated one also if a fault has ended them.
+//! An auto-delete queue is deleted when its consumers are gone: a mirrored transient one also if a fault has ended them.
 
 use super::{ChangeId, Fact, Model, Place, now};
 use crate::scenario::{Feature, QueueId};
@@ -51,7 +51,7 @@ impl Model {
         };
         let copies = self.messages.iter().filter_map(|message| message.copies.get(&place));
         spec.has(Feature::AutoDelete)
-            && (self.setup.nodes > 1 && !spec.has(Feature::Transient) || !self.history.is_disturbed(0, now()))
+            && (self.setup.nodes > 1 && spec.has(Feature::Mirrored) || !self.history.is_disturbed(0, now()))
             && !may_be_cancelled
             && copies.flat_map(|copy| &copy.consumed_by).any(is_after_declarations)
     }

@@ -44,7 +44,9 @@ pub(crate) enum Origin {
     Other,
     Channel(usize),
     /// An auto-delete queue has lost its last consumer.
-    LastConsumer,
+    LastConsumer {
+        is_mirrored: bool,
+    },
     /// An auto-delete queue has lost its last consumer, which was the shovel from the first queue to the second.
     Shovel(QueueId, QueueId),
     /// A transient queue ends with its node.
@@ -223,13 +225,15 @@ impl History {
         }
     }
 
-    /// Whether the change is the deletion of a replicated queue whose consumer a fault may have ended, or of the source of
+    /// Whether the change is the deletion of a mirrored queue whose consumer a fault may have ended, or of the source of
     /// a shovel.
     ///
     /// docs/guides/clusters.md: "The grace period begins again with each new leader"
     fn may_have_grace(&self, change: &Change) -> bool {
         match change.origin {
-            Origin::LastConsumer => self.is_cluster && self.is_disturbed(change.sent, self.grace_ended),
+            Origin::LastConsumer { is_mirrored } => {
+                is_mirrored && self.is_disturbed(change.sent, self.grace_ended)
+            }
             // docs/guides/shovels.md: "An auto-delete source waits 30 seconds for its shovel"
             Origin::Shovel(..) => true,
             Origin::Other | Origin::Channel(_) | Origin::LostNode => false,
@@ -314,7 +318,7 @@ impl History {
         self.changes.iter().any(|change| {
             let is_deletion = matches!(change.fact, Fact::Exists(_)) && !change.is_true;
             is_deletion
-                && !matches!(change.origin, Origin::LastConsumer | Origin::Shovel(..))
+                && !matches!(change.origin, Origin::LastConsumer { .. } | Origin::Shovel(..))
                 && self.latest(change).saturating_add(self.faults.recovery_ms()) >= now()
         })
     }
@@ -340,7 +344,7 @@ impl History {
     pub(super) fn is_deleted_only_after(&self, queue: QueueId, from: Time, rejection: Rejection) -> bool {
         self.changes.iter().enumerate().all(|(id, change)| {
             let is_after = match change.origin {
-                Origin::LastConsumer | Origin::Shovel(..) => rejection.was_consuming,
+                Origin::LastConsumer { .. } | Origin::Shovel(..) => rejection.was_consuming,
                 origin => origin == Origin::Channel(rejection.channel) && id >= rejection.next_change,
             };
             let is_deletion = change.fact == Fact::Exists(queue) && !change.is_true;

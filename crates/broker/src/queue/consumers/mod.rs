@@ -78,7 +78,8 @@ pub struct ConsumerSpec {
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0 means unlimited.
     pub prefetch: u16,
-    /// Present if a translator limits the deliveries. The prefetch is 0 then.
+    /// Present if a translator limits the deliveries; the prefetch is 0 then. A remote consumer also gets a credit when its
+    /// channel has reached a shared limit.
     pub credit: Option<Credit>,
     /// The deliveries that the consumer has got so far, also from earlier leaders.
     pub delivered: u64,
@@ -135,15 +136,13 @@ impl QueueConsumer {
         self.window_bytes > 0 && self.prefetch_left() > 0 && self.spec.shared.has_capacity()
     }
 
-    /// Returns how many more messages the consumer's own prefetch or its credit allows.
+    /// Returns how many more messages the consumer's own prefetch and its credit allow.
     fn prefetch_left(&self) -> u64 {
+        let credit = self.spec.credit.map_or(u64::MAX, |it| it.limit.saturating_sub(self.spec.delivered));
         if self.spec.no_ack || self.spec.prefetch == 0 {
-            return self
-                .spec
-                .credit
-                .map_or(u64::MAX, |credit| credit.limit.saturating_sub(self.spec.delivered));
+            return credit;
         }
-        u64::from(self.spec.prefetch).saturating_sub(self.unacked)
+        credit.min(u64::from(self.spec.prefetch).saturating_sub(self.unacked))
     }
 
     /// Whether the shared prefetch allows one more message. A delivery without acknowledgement needs a free
@@ -272,7 +271,7 @@ impl QueueConsumers {
         }
         let now = Progress { now_ms, ..self.progress };
         let slowest = serving.max_by_key(|it| (it.unacked > 0, it.pace.recent(now)))?;
-        if slowest.unacked == 0 && slowest.spec.credit.is_some() {
+        if slowest.unacked == 0 && slowest.spec.credit.is_some() && slowest.spec.prefetch == 0 {
             return Some(WaitReason::Credit { consumer: slowest.spec.id });
         }
         Some(WaitReason::Prefetch { consumer: slowest.spec.id })

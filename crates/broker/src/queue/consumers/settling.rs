@@ -28,9 +28,9 @@ pub(in crate::queue) fn settle_deliveries(
         Settlement::Requeue | Settlement::Fail | Settlement::Release => {
             requeue(core, ranges, settlement, now_ms, effects)
         }
-        Settlement::Withdraw => {
-            for_each_unacked(core, ranges, |core, seq| core.states.requeue_delivery(seq, effects))
-        }
+        Settlement::Withdraw | Settlement::Unseen => for_each_unacked(core, ranges, |core, seq| {
+            core.states.requeue_delivery(seq, settlement == Settlement::Withdraw, effects);
+        }),
     };
     // In a replicated queue all of `ranges` free the consumer's capacity, because a previous leader may have
     // delivered them or another client may have settled them.
@@ -98,7 +98,7 @@ fn requeue(
         let Some(delay_ms) =
             core.options.settings.retry.schedule().and_then(|retry| retry.delay_ms(cause, seq, requeues))
         else {
-            return core.states.requeue_delivery(seq, effects);
+            return core.states.requeue_delivery(seq, true, effects);
         };
         let due_at_ms = now_ms.saturating_add(delay_ms);
         core.states.delay_redelivery(seq, due_at_ms);

@@ -1,7 +1,8 @@
-//! Deletes a replicated auto-delete queue whose consumers do not return after a failure.
+//! Deletes a mirrored transient auto-delete queue whose consumers do not return after a failure.
 //!
 //! A client that ends the last consumer deletes such a queue at once. A node that fails or stops ends its consumers too,
-//! but their clients still want the messages, and connect to another node. So the queue waits for them for a while.
+//! but their clients still want the messages, and connect to another node. So the queue waits for them for a while. A durable
+//! queue waits without a limit, as it does on one node, because its messages must survive a stop of any length.
 //!
 //! A new leader knows no consumers, and must tell a queue that has lost them from one that has never had any. The first
 //! would otherwise stay and fill up, or the second would be deleted with the messages that wait for its first consumer.
@@ -28,13 +29,9 @@ pub(in crate::queue) fn set_had_consumer(core: &mut Core, had_consumer: bool) {
     }
 }
 
-fn has_grace_period(core: &Core) -> bool {
-    core.options.auto_delete && core.options.replicated && core.states.store.had_consumer()
-}
-
 /// Removes a consumer whose node has failed, has stopped or has lost its link.
 pub(in crate::queue) fn lose_consumer(core: &mut Core, kind: &mut Kind, id: ConsumerId, now_ms: u64) {
-    if !has_grace_period(core) {
+    if !(core.options.auto_delete && core.options.replicated) {
         kind.cancel_consumer(core, id, now_ms);
     } else if core.consumers.remove(id) {
         begin(core, now_ms);
@@ -43,7 +40,7 @@ pub(in crate::queue) fn lose_consumer(core: &mut Core, kind: &mut Kind, id: Cons
 
 /// Begins the grace period if the queue has had a consumer, and has none now.
 pub(in crate::queue) fn begin(core: &mut Core, now_ms: u64) {
-    if has_grace_period(core) {
+    if core.options.has_grace_period && core.states.store.had_consumer() {
         await_consumer(core, now_ms);
     }
 }

@@ -270,9 +270,9 @@ impl MessageStates {
     }
 
     /// Makes an unacknowledged message ready again.
-    pub(super) fn requeue_delivery(&mut self, seq: u64, effects: &mut Vec<Effect>) {
+    pub(super) fn requeue_delivery(&mut self, seq: u64, was_seen: bool, effects: &mut Vec<Effect>) {
         self.count_body(seq, true);
-        self.put_back(seq, true);
+        self.put_back(seq, was_seen);
         self.record_due_time(seq, effects);
         self.unacked -= 1;
         self.ready += 1;

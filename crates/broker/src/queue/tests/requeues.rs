@@ -48,19 +48,17 @@ fn withdrawn_deliveries_are_neither_counted_nor_delayed() {
     let options = limited(0).with(|it| it.retry = retry);
     let (mut queue, mut effects) = (Queue::new(options, 0), Vec::new());
     queue.apply(QueueCommand::Enqueue(Batch::of([Message::default()]), Source::Publisher), 0, &mut effects);
-    for round in 0..3 {
+    for (round, settlement) in
+        [Settlement::Unseen, Settlement::Withdraw, Settlement::Withdraw].into_iter().enumerate()
+    {
         effects.clear();
         queue.apply(QueueCommand::Get { no_ack: false }, 0, &mut effects);
         let [Effect::ReplyToGet(GetReply::Message { seq, redelivered, requeues: 0, .. })] = effects[..]
         else {
             panic!("{effects:?}")
         };
-        assert_eq!(redelivered, round > 0);
-        queue.apply(
-            QueueCommand::Settle(Settlement::Withdraw, BASIC_GET_CONSUMER, vec![(seq, 1)]),
-            0,
-            &mut effects,
-        );
+        assert_eq!(redelivered, round > 1);
+        queue.apply(QueueCommand::Settle(settlement, BASIC_GET_CONSUMER, vec![(seq, 1)]), 0, &mut effects);
         assert_eq!((queue.counts().ready, queue.counts().unacked), (1, 0));
     }
 }

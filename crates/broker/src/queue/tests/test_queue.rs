@@ -325,7 +325,7 @@ impl TestQueue {
                 }
                 Settlement::Reject if self.options.dead_letters => ExpectedState::Withheld,
                 Settlement::Reject => ExpectedState::Settled,
-                Settlement::Release | Settlement::Withdraw => {
+                Settlement::Release | Settlement::Withdraw | Settlement::Unseen => {
                     unreachable!("the model does not take deliveries back")
                 }
             };

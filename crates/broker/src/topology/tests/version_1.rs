@@ -213,6 +213,15 @@ fn a_migration_ends_when_the_old_node_is_forgotten() {
 }
 
 #[test]
+fn a_predecessor_that_all_members_have_copied_outlasts_its_node() {
+    let mut topology = migrated_topology(1);
+    assert_eq!(topology.apply(Command::KeepPredecessors).unwrap().changes.len(), 1);
+    assert!(topology.apply(Command::KeepPredecessors).unwrap().changes.is_empty());
+    topology.apply(Command::ForgetNode { node: 2 }).unwrap();
+    assert_eq!(unreplicated(&topology), [(1, 0, 3, true)]);
+}
+
+#[test]
 fn a_stopped_node_takes_only_its_transient_predecessors_along() {
     let mut topology = migrated_topology(1);
     for command in [queue("t"), exchange("x", "fanout"), bind("x", to_queue("t"), "")] {

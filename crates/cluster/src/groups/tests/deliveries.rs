@@ -167,3 +167,31 @@ fn publishes_that_arrive_during_a_commit_share_the_next_entry() {
     assert!(session.sent.is_empty(), "all must be confirmed");
     assert_eq!(cluster.status(leader).last_index, before + 2);
 }
+
+#[test]
+fn an_unseen_message_stays_unmarked_unless_a_former_leader_may_have_delivered_it_again() {
+    let mut cluster = TestCluster::new();
+    let (queue, leader) = (cluster.declare("q"), cluster.leader());
+    cluster.advance(2_000);
+    let mut session = Session::new(cluster::NODES.into_iter().find(|node| *node != leader).unwrap());
+    let take_marks = |cluster: &mut TestCluster, session: &mut Session| {
+        cluster.advance(2_000);
+        session.process_answers(cluster);
+        let answers = cluster.answers.remove(&session.node).unwrap_or_default();
+        delivered(&answers).into_iter().map(|(_, _, is_marked)| is_marked).collect::<Vec<_>>()
+    };
+    for request in [publish(&["a"]), consume(5, false)] {
+        session.request(&cluster, leader, queue, request);
+    }
+    assert_eq!(take_marks(&mut cluster, &mut session), [false]);
+    session.request(&cluster, leader, queue, settle(5, Settlement::Unseen, &[(FIRST_SEQ, 1)]));
+    assert_eq!(take_marks(&mut cluster, &mut session), [false]);
+    cluster.nodes_without_hello.insert(session.node);
+    cluster.kill(leader);
+    let next = cluster.leader_except(&[leader]);
+    session.attempt += 1;
+    for request in [settle(5, Settlement::Unseen, &[(FIRST_SEQ, 1)]), consume(5, true)] {
+        session.request(&cluster, next, queue, request);
+    }
+    assert_eq!(take_marks(&mut cluster, &mut session), [true]);
+}

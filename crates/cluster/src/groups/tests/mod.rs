@@ -5,6 +5,7 @@ mod consumer_recovery;
 mod dead_letters;
 mod deliveries;
 mod disconnected_nodes;
+mod long_rounds;
 mod message_jobs;
 mod snapshot_transfer;
 

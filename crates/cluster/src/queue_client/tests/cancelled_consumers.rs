@@ -100,7 +100,7 @@ fn deliveries_to_a_client_that_is_gone_are_requeued() {
     test.round(0);
     assert!(received(&test).is_empty());
     let requested = requests(&test);
-    let QueueRequest::Settle { consumer: 8, kind: Settlement::Withdraw, ranges } = &requested[0] else {
+    let QueueRequest::Settle { consumer: 8, kind: Settlement::Unseen, ranges } = &requested[0] else {
         panic!("{requested:?}")
     };
     assert_eq!(*ranges, [(44, 1)]);
@@ -200,7 +200,7 @@ fn a_consumer_confirmed_after_the_request_timed_out_is_cancelled() {
     assert!(
         matches!(
             requested[..],
-            [QueueRequest::Settle { kind: Settlement::Withdraw, .. }, QueueRequest::Cancel(8)]
+            [QueueRequest::Settle { kind: Settlement::Unseen, .. }, QueueRequest::Cancel(8)]
         ),
         "{requested:?}"
     );
@@ -232,7 +232,7 @@ fn deliveries_to_a_consumer_whose_cancel_timed_out_are_requeued() {
     assert!(received(&test).is_empty());
     let requested = requests(&test);
     assert!(
-        matches!(requested[..], [QueueRequest::Settle { kind: Settlement::Withdraw, .. }]),
+        matches!(requested[..], [QueueRequest::Settle { kind: Settlement::Unseen, .. }]),
         "{requested:?}"
     );
 }

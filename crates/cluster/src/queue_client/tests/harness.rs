@@ -448,7 +448,7 @@ fn deliveries_in_flight_to_a_closed_client_are_requeued() {
     else {
         panic!()
     };
-    assert_eq!((consumer, kind, ranges), (8, Settlement::Withdraw, vec![(44, 1)]));
+    assert_eq!((consumer, kind, ranges), (8, Settlement::Unseen, vec![(44, 1)]));
     let mut received = Vec::new();
     test.client.mailbox.take(&mut received);
     assert!(received.is_empty());

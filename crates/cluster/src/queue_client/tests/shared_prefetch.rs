@@ -4,14 +4,17 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use warren_broker::channel::unacked::Settlement;
 use warren_broker::queue::{ConsumerId, ConsumerSpec, Delivery, DeliveryEntry, SharedPrefetch};
 use warren_node::base::inputs::{ClientInput, ShardInput};
 use warren_node::base::requests::{QueueRequest, QueueResponse, ReplyTo};
+use warren_protocol::translation::Credit;
 
 use super::harness::TestClient;
 use super::test_group::{QUEUE, batch, consumer_spec};
 use crate::queue_requests::{QueueHome, RequestBatch, Response};
+
+/// The message that has been delivered before.
+const MARKED: u64 = 6;
 
 /// Creates the confirmed consumers 7 and 8 on a channel with this limit. Also returns the batch that
 /// requested them.
@@ -21,7 +24,7 @@ fn two_consumers(limit: u16) -> (TestClient, Arc<SharedPrefetch>, RequestBatch) 
     let mut test = TestClient::new(QueueHome::Group(1), "");
     test.announce_leader(2, 1);
     let confirmed = [7, 8].map(|id| {
-        let spec = ConsumerSpec { shared: Arc::clone(&shared), ..consumer_spec(id) };
+        let spec = ConsumerSpec { shared: Arc::clone(&shared), channel: Some((1, 4)), ..consumer_spec(id) };
         let (reply, confirmed) = oneshot::channel();
         test.request(ShardInput::Request(
             QUEUE,
@@ -40,7 +43,7 @@ fn two_consumers(limit: u16) -> (TestClient, Arc<SharedPrefetch>, RequestBatch) 
 }
 
 fn deliver(test: &mut TestClient, sent: &RequestBatch, consumer: ConsumerId, seqs: Range<u64>) {
-    let entry = |seq| DeliveryEntry { seq, offset: 0, redelivered: false, requeues: 0 };
+    let entry = |seq| DeliveryEntry { seq, offset: 0, redelivered: seq == MARKED, requeues: 0 };
     let delivery = Delivery { consumer, data: batch(0..1, true).records, entries: seqs.map(entry).collect() };
     test.answer(sent, vec![Response::Deliver(delivery)]);
     test.round(0);
@@ -54,137 +57,134 @@ fn resume(test: &mut TestClient) {
     test.round(0);
 }
 
-/// Returns the delivered messages as (consumer, sequence number).
-fn received(test: &TestClient) -> Vec<(ConsumerId, u64)> {
-    let mut received = Vec::new();
+/// Returns the delivered messages as (consumer, sequence number), and whether the channel was told of free places.
+fn received(test: &TestClient) -> (Vec<(ConsumerId, u64)>, bool) {
+    let (mut received, mut given, mut has_room) = (Vec::new(), Vec::new(), false);
     test.client.mailbox.take(&mut received);
-    let mut given = Vec::new();
     for input in received {
-        let ClientInput::Deliver(delivery) = input else { panic!("{input:?}") };
-        given.extend(delivery.entries.iter().map(|entry| (delivery.consumer, entry.seq)));
+        match input {
+            ClientInput::Deliver(it) => given.extend(it.entries.iter().map(|entry| (it.consumer, entry.seq))),
+            ClientInput::PrefetchHasRoom(4) => has_room = true,
+            other => panic!("{other:?}"),
+        }
     }
-    given
+    (given, has_room)
 }
 
-fn requested(test: &mut TestClient) -> Vec<QueueRequest> {
+fn requested(test: &mut TestClient) -> Vec<String> {
     test.round(0);
-    test.sent_batches(2).into_iter().flat_map(|sent| sent.requests).map(|request| request.operation).collect()
+    let describe = |request| match request {
+        QueueRequest::SetPrefetch(id, prefetch) => format!("{id}: prefetch {prefetch}"),
+        QueueRequest::SetCredit(id, Credit { limit, drains: true }) => format!("{id}: up to {limit}"),
+        QueueRequest::SetCredit(id, Credit { limit: u64::MAX, .. }) => format!("{id}: free"),
+        QueueRequest::Settle { consumer, kind, ranges } => format!("{consumer}: {kind:?} {ranges:?}"),
+        other => format!("{other:?}"),
+    };
+    test.sent_batches(2).into_iter().flat_map(|sent| sent.requests).map(|it| describe(it.operation)).collect()
 }
 
-fn limits(test: &mut TestClient) -> Vec<(ConsumerId, u16)> {
-    let limit = |request| match request {
-        QueueRequest::SetPrefetch(consumer, prefetch) => (consumer, prefetch),
-        other => panic!("{other:?}"),
-    };
-    requested(test).into_iter().map(limit).collect()
+fn drain(test: &mut TestClient, sent: &RequestBatch, consumers: &[ConsumerId]) {
+    test.answer(sent, consumers.iter().copied().map(Response::Drained).collect());
+    test.round(0);
+}
+
+/// Returns a channel whose only place has a message of consumer 7, and whose consumers wait.
+fn full_channel() -> (TestClient, Arc<SharedPrefetch>, RequestBatch) {
+    let (mut test, shared, sent) = two_consumers(1);
+    deliver(&mut test, &sent, 7, 0..1);
+    deliver(&mut test, &sent, 8, 1..2);
+    drain(&mut test, &sent, &[7, 8]);
+    assert_eq!(requested(&mut test), ["7: up to 0", "8: up to 0", "8: Unseen [(1, 1)]"]);
+    assert_eq!(received(&test), (vec![(7, 0)], false));
+    (test, shared, sent)
 }
 
 #[test]
-fn deliveries_wait_for_prefetch_capacity_of_their_channel() {
+fn a_surplus_returns_as_it_was_and_no_later_message_passes_it() {
     let (mut test, shared, sent) = two_consumers(5);
     let is_bounded =
         |request: &QueueRequest| matches!(request, QueueRequest::Consume(spec) if spec.prefetch == 5);
     assert!(sent.requests.iter().all(|request| is_bounded(&request.operation)), "{sent:?}");
     deliver(&mut test, &sent, 7, 0..3);
     deliver(&mut test, &sent, 8, 3..8);
-    assert_eq!(received(&test), [(7, 0), (7, 1), (7, 2), (8, 3), (8, 4)]);
-    deliver(&mut test, &sent, 8, 8..9);
-    resume(&mut test);
-    assert_eq!(received(&test), []);
+    assert_eq!(received(&test).0, [(7, 0), (7, 1), (7, 2), (8, 3), (8, 4)]);
+    assert_eq!(
+        requested(&mut test),
+        ["7: up to 0", "8: up to 0", "8: Withdraw [(6, 1)]", "8: Unseen [(5, 1), (7, 1)]"]
+    );
     shared.release(2);
     resume(&mut test);
-    assert_eq!(received(&test), [(8, 5), (8, 6)]);
-    shared.release(5);
+    deliver(&mut test, &sent, 7, 8..9);
+    assert_eq!(requested(&mut test), ["7: Unseen [(8, 1)]"]);
+    assert_eq!(received(&test).0, []);
+    drain(&mut test, &sent, &[7, 8]);
+    assert_eq!(received(&test), (vec![], true), "the consumers have missed the offer");
     resume(&mut test);
-    assert_eq!(received(&test), [(8, 7), (8, 8)]);
+    assert_eq!(requested(&mut test), ["7: up to 6"], "the server has counted four deliveries");
+    deliver(&mut test, &sent, 7, 5..7);
+    drain(&mut test, &sent, &[7]);
+    assert_eq!((received(&test), requested(&mut test)), ((vec![(7, 5), (7, 6)], false), vec![]));
     // Each message counts only once.
-    assert!((0..3).all(|_| shared.try_take()) && !shared.has_capacity());
+    shared.release(1);
+    assert!(shared.try_take() && !shared.has_capacity());
+}
+
+#[test]
+fn a_place_that_an_empty_queue_leaves_goes_to_the_next_consumer() {
+    let (mut test, shared, sent) = full_channel();
+    shared.release(1);
+    resume(&mut test);
+    assert_eq!(requested(&mut test), ["7: up to 2"]);
+    assert!(!shared.has_capacity());
+    drain(&mut test, &sent, &[7]);
+    assert_eq!((received(&test).1, requested(&mut test)), (true, vec!["7: free".to_owned()]));
+    resume(&mut test);
+    assert_eq!(requested(&mut test), ["8: up to 2"]);
 }
 
 #[test]
 fn a_changed_prefetch_limit_applies() {
-    let (mut test, shared, sent) = two_consumers(0);
-    shared.set_limit(1);
+    let (mut test, shared, _) = full_channel();
     resume(&mut test);
-    assert_eq!(limits(&mut test), [(7, 1), (8, 1)]);
-    deliver(&mut test, &sent, 7, 0..1);
-    deliver(&mut test, &sent, 8, 1..2);
-    assert_eq!(received(&test), [(7, 0)]);
-    shared.set_limit(3);
-    resume(&mut test);
-    assert_eq!(received(&test), [(8, 1)]);
-    assert_eq!(limits(&mut test), [(7, 3), (8, 3)]);
-    resume(&mut test);
-    assert_eq!(limits(&mut test), [], "the server already has this limit");
+    assert!(requested(&mut test).is_empty(), "the server already has this limit");
     shared.set_limit(0);
     resume(&mut test);
-    assert_eq!(limits(&mut test), [(7, 0), (8, 0)]);
-}
-
-/// Ends a consumer from which messages 1 and 2 are withheld, and returns the resulting requests.
-fn requests_at_the_end(
-    end: impl FnOnce(oneshot::Sender<QueueResponse>) -> ShardInput,
-) -> (TestClient, RequestBatch, Vec<QueueRequest>) {
-    let (mut test, _, sent) = two_consumers(1);
-    deliver(&mut test, &sent, 7, 0..1);
-    deliver(&mut test, &sent, 8, 1..3);
-    let (reply, _ended) = oneshot::channel();
-    test.request(end(reply));
-    test.round(0);
-    let requested = requested(&mut test);
-    assert_eq!(received(&test), [(7, 0)]);
-    (test, sent, requested)
+    assert_eq!(requested(&mut test), ["7: prefetch 0", "7: free", "8: prefetch 0", "8: free"]);
+    shared.set_limit(3);
+    resume(&mut test);
+    assert_eq!(requested(&mut test), ["7: prefetch 3", "8: prefetch 3"]);
 }
 
 #[test]
-fn withheld_messages_are_requeued_before_their_consumer_is_cancelled() {
-    let (mut test, sent, cancelled) = requests_at_the_end(|reply| {
-        ShardInput::Request(QUEUE, QueueRequest::Cancel(8), ReplyTo::Requester(reply))
-    });
-    let [
-        QueueRequest::Suspend(8),
-        QueueRequest::Settle { consumer: 8, kind: Settlement::Withdraw, ranges },
-        QueueRequest::Cancel(8),
-    ] = &cancelled[..]
-    else {
-        panic!("{cancelled:?}")
-    };
-    assert_eq!(*ranges, [(1, 1), (2, 1)]);
-    // Sent before the server received the cancel.
-    deliver(&mut test, &sent, 8, 3..4);
-    let late = requested(&mut test);
-    assert!(matches!(&late[..], [QueueRequest::Settle { ranges, .. }] if *ranges == [(3, 1)]), "{late:?}");
-    assert_eq!(received(&test), []);
+fn a_consumer_that_ends_frees_its_reserved_places() {
+    for end in [QueueRequest::Cancel(7), QueueRequest::Suspend(7)] {
+        let (mut test, shared, sent) = full_channel();
+        shared.release(1);
+        resume(&mut test);
+        let (reply, _ended) = oneshot::channel();
+        test.request(ShardInput::Request(QUEUE, end.clone(), ReplyTo::Requester(reply)));
+        assert_eq!(requested(&mut test), ["7: up to 2".to_owned(), format!("{end:?}")]);
+        // Sent before the server received the request.
+        deliver(&mut test, &sent, 7, 1..2);
+        assert_eq!(requested(&mut test), ["7: Unseen [(1, 1)]"]);
+        assert_eq!(received(&test), (vec![], true));
+        assert!(shared.has_capacity());
+    }
 }
 
 #[test]
-fn withheld_messages_are_requeued_when_the_channel_closes() {
-    let (.., suspended) = requests_at_the_end(|reply| {
-        ShardInput::Request(QUEUE, QueueRequest::Suspend(8), ReplyTo::Requester(reply))
-    });
-    let [QueueRequest::Suspend(8), QueueRequest::Settle { kind: Settlement::Withdraw, ranges, .. }] =
-        &suspended[..]
-    else {
-        panic!("{suspended:?}")
-    };
-    assert_eq!(*ranges, [(1, 1), (2, 1)]);
-}
-
-#[test]
-fn withheld_messages_are_delivered_once_after_a_leader_change() {
-    let (mut test, shared, sent) = two_consumers(1);
-    deliver(&mut test, &sent, 7, 0..1);
-    deliver(&mut test, &sent, 8, 1..2);
-    assert_eq!(received(&test), [(7, 0)]);
-    test.announce_no_leader(2);
-    test.round(0);
+fn a_lost_leader_keeps_no_places_and_the_next_one_needs_no_credit() {
+    let (mut test, shared, _) = full_channel();
     shared.release(1);
     resume(&mut test);
+    test.announce_no_leader(2);
+    test.round(0);
+    assert!(received(&test).1 && shared.has_capacity());
     test.announce_leader(3, 3);
     test.round(0);
-    resume(&mut test);
-    assert_eq!(received(&test), [], "the next leader delivers it again");
     let sent = test.sent_batches(3).remove(0);
+    let has_credit = |it: &QueueRequest| matches!(it, QueueRequest::Consume(spec) if spec.credit.is_some());
+    assert!(!sent.requests.iter().any(|request| has_credit(&request.operation)), "{sent:?}");
     deliver(&mut test, &sent, 8, 1..2);
-    assert_eq!(received(&test), [(8, 1)]);
+    assert_eq!(received(&test).0, [(8, 1)]);
 }

@@ -465,7 +465,10 @@ impl TestLeader {
             }
             ShardInput::Request(
                 _,
-                QueueRequest::Settle { kind: Settlement::Fail | Settlement::Withdraw, .. },
+                QueueRequest::Settle {
+                    kind: Settlement::Fail | Settlement::Withdraw | Settlement::Unseen,
+                    ..
+                },
                 ReplyTo::None,
             ) => {}
             ShardInput::Request(_, QueueRequest::Consume(spec), ReplyTo::Consumer(link, reply)) => {

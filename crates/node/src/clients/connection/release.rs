@@ -91,7 +91,7 @@ impl Session {
     /// Whether a consumer of this queue stays suspended until this node has stopped, instead of being cancelled.
     ///
     /// A cancel would delete a replicated auto-delete queue with its messages in each rolling restart. A consumer that
-    /// ends with its node begins the queue's grace period instead, in which the client can connect to another node.
+    /// ends with its node leaves the queue waiting instead, so that the client can connect to another node.
     fn ends_with_node(&self, queue: TargetQueue) -> bool {
         let shared = &self.context.shared;
         shared.shutdown.has_begun()

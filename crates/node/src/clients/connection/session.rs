@@ -425,6 +425,7 @@ impl Session {
                     self.publisher.pending_commit().iter_mut().for_each(|commit| commit.finish(has_arrived));
                 }
                 ClientInput::Drained(consumer) => self.on_drained(consumer),
+                ClientInput::PrefetchHasRoom(number) => self.context.offer_places(number),
                 ClientInput::ConsumerCancelled(consumer) => self.on_consumer_cancelled(consumer),
                 ClientInput::DeliveriesReturned(queue, consumer) => {
                     let number = self.consumers.channel_of(consumer);

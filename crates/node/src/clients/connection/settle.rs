@@ -60,6 +60,13 @@ impl Context {
         self.send_settled();
     }
 
+    #[cold]
+    pub(super) fn offer_places(&mut self, number: u16) {
+        if let Some(channel) = self.channels.get_mut(number) {
+            resume_consumers(channel, &self.shared.queues);
+        }
+    }
+
     /// Sends the settlements of all channels to the queues.
     #[inline]
     pub(super) fn send_settled(&mut self) {

@@ -21,6 +21,7 @@ pub fn queue_options(entry: &QueueEntry) -> Options {
             && entry.survives_restart()
             && !entry.settings.is_stream(),
         auto_delete: entry.auto_delete,
+        has_grace_period: entry.auto_delete && entry.is_replicated() && !entry.durable,
         dead_letters: entry.settings.dead_letter_exchange.is_some() || entry.role.serves_exchange(),
         priorities: match entry.settings.queue_type {
             QueueType::Quorum => Some(Priorities::QUORUM),

@@ -21,7 +21,7 @@ use warren_storage::SnapshotScope;
 
 /// A response has about 2 MiB.
 const PIECES_PER_RESPONSE: usize = 8;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the queues of a node that belong to these groups.

@@ -6,7 +6,7 @@
 //!
 //! Replicas must be identical, but a recovery changes a queue, and any node may restart between two copies. A node therefore
 //! first releases its queues for good. Likewise it never copies again after it has finished: the others may have raised the
-//! version at that moment, and changed the originals. [`ConversionStep`] records both.
+//! version at that moment, and changed the originals. [`ConversionStep`] records these steps.
 //!
 //! - `copies`: the requests with which a node reads the queues of another one
 //! - `successors`: merges the two halves of a queue that a policy had begun to replicate
@@ -18,10 +18,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 use warren_broker::ids::{GroupId, Home, METADATA_GROUP, NodeId, QueueId};
-use warren_broker::topology::QueueEntry;
+use warren_broker::topology::{Command, QueueEntry};
 use warren_broker::versions;
 use warren_cluster::groups::row::{GroupRow, STATE_ROW};
+use warren_node::base::events::topology::INTERNAL_USER;
 use warren_node::base::inputs::ShardInput;
 use warren_node::base::node_requests::Handlers;
 use warren_node::queues::restore::restore_queue;
@@ -29,7 +31,7 @@ use warren_storage::{ColdBatch, ColdStore, StorageError};
 
 use super::Node;
 use super::failure::StartError;
-use copies::{Copier, MeasureQueues, Originals, ReadQueues};
+use copies::{Copier, MeasureQueues, Originals, RETRY_DELAY, ReadQueues};
 
 const STEP_ROW: &str = "conversion of version 1";
 
@@ -41,6 +43,8 @@ pub(super) enum ConversionStep {
     Released,
     /// The cold store has all queues of the node's groups.
     Copied,
+    /// Its successors have the messages of their predecessors.
+    Merged,
 }
 
 impl ConversionStep {
@@ -48,6 +52,7 @@ impl ConversionStep {
         Ok(match store.get_group(METADATA_GROUP, STEP_ROW)?.as_deref() {
             None => Self::None,
             Some([step]) if *step == Self::Copied as u8 => Self::Copied,
+            Some([step]) if *step == Self::Merged as u8 => Self::Merged,
             Some(_) => Self::Released,
         })
     }
@@ -114,10 +119,26 @@ impl Node {
         for node in self.nodes_with_queues_of(&groups) {
             self.copier(&groups).copy(node).await;
         }
+        self.with_store(|store| ConversionStep::Copied.write(store)).await
+    }
+
+    /// Gives the successors the messages of their predecessors. All nodes must have their copies.
+    pub(super) async fn merge_successors(&self) -> Result<(), StartError> {
+        if !self.has_step_ahead(ConversionStep::Merged).await? {
+            return Ok(());
+        }
+        let groups = self.with_store(own_groups).await?;
+        // The node of a predecessor may be forgotten at any time. The order of the two commands decides for all replicas.
+        while !self.successors_in(&groups).is_empty()
+            && let Err(error) = self.shared.apply(INTERNAL_USER, Command::KeepPredecessors).await
+        {
+            tracing::warn!(error = error.text, "conversion: cannot record the copies yet; trying again");
+            sleep(RETRY_DELAY).await;
+        }
         for successor in self.successors_in(&groups) {
             self.with_store(move |store| successors::merge(store, &successor)).await?;
         }
-        self.with_store(|store| ConversionStep::Copied.write(store)).await
+        self.with_store(|store| ConversionStep::Merged.write(store)).await
     }
 
     /// Deletes the stored queues that the topology does not have, such as predecessors. After a crash, the next recovery does that.

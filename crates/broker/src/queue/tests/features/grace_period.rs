@@ -7,7 +7,8 @@ use crate::queue::tests::test_queue::consumer;
 use crate::queue::{ConsumerSpec, Effect, QueueCommand, Settlement};
 
 fn auto_delete(replicated: bool) -> Options {
-    Options { auto_delete: true, durable: true, replicated, dead_letters: true, ..Options::default() }
+    let options = Options { auto_delete: true, durable: true, dead_letters: true, ..Options::default() };
+    Options { replicated, has_grace_period: replicated, ..options }
 }
 
 fn with_consumer(replicated: bool) -> StoredQueue {
@@ -56,6 +57,19 @@ fn a_consumer_that_returns_keeps_the_queue_until_it_is_cancelled() {
         fail(&mut stored);
         stored.consume(8, 0, None);
         assert!(!is_deleted_after(&mut stored, 2 * GRACE_PERIOD_MS));
+        stored.apply(QueueCommand::Cancel(8));
+        assert!(is_deleted_after(&mut stored, 0));
+    }
+}
+
+#[test]
+fn a_durable_queue_waits_for_its_next_consumer_however_long_that_takes() {
+    for fail in FAILURES {
+        let mut stored = StoredQueue::new(Options { has_grace_period: false, ..auto_delete(true) });
+        stored.consume(7, 0, None);
+        fail(&mut stored);
+        assert!(!is_deleted_after(&mut stored, 100 * GRACE_PERIOD_MS));
+        stored.consume(8, 0, None);
         stored.apply(QueueCommand::Cancel(8));
         assert!(is_deleted_after(&mut stored, 0));
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use warren_broker::channel::outgoing::PendingConfirms;
+use warren_broker::channel::unacked::Settlement;
 use warren_broker::ids::QueueId;
 use warren_broker::queue::QueueCommand;
 use warren_node::base::inputs::ShardInput;
@@ -28,6 +29,12 @@ impl RemoteSession {
         {
             // An earlier leader has given up on this consumer. One that is merely late for this leader keeps its place.
             spec.was_active = false;
+        }
+        if let QueueRequest::Settle { kind: kind @ Settlement::Unseen, .. } = &mut request
+            && server.recovers_deliveries
+        {
+            // The former leader may have executed this request too, and have given the messages to another consumer.
+            *kind = Settlement::Withdraw;
         }
         if let QueueRequest::Commit(commit) = &mut request {
             self.consumers.find_holders(commit);

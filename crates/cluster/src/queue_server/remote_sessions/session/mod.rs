@@ -445,6 +445,7 @@ impl RemoteSession {
                 | ClientInput::Close(_)
                 | ClientInput::TakeOver(_)
                 | ClientInput::ClaimChanged
+                | ClientInput::PrefetchHasRoom(_)
                 | ClientInput::Stopping => {}
             }
         }
