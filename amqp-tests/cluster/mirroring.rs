@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::nodes::Nodes;
+use crate::support::wait::eventually;
 use crate::support::waiting::{acked, all_acked, confirming};
 use crate::support::wire::HttpApi;
 
@@ -70,7 +71,7 @@ fn a_policy_says_what_it_will_do_and_leaves_existing_messages_where_they_are() {
     );
     let policy = json!({"name": "m", "pattern": "", "definition": {"ha-mode": "exactly", "ha-params": 2}});
     let report = api.post("/definitions/%2F?dry_run=true", &json!({"policies": [policy]})).1.to_string();
-    assert!(report.contains(too_late) && report.contains(too_few), "{report}");
+    assert!([too_late, too_few].iter().all(|text| report.contains(text.trim_end_matches('.'))), "{report}");
 
     let queues = ["durable", "transient"];
     for queue in queues {
@@ -94,12 +95,19 @@ fn an_auto_delete_queue_waits_for_the_consumer_of_a_node_that_ends() {
     set_policy(&nodes);
     let conn = nodes.connect(0);
     let ch = confirming(&conn, 1);
+    let queues = ["replies", "durable"];
     ch.queue_declare("replies").auto_delete().ok();
-    ch.put("replies", "reply");
-    assert!(ch.confirm().acked);
+    ch.queue_declare("durable").durable().auto_delete().ok();
+    for queue in queues {
+        acked(ch, ch.publish("", queue, "reply"));
+    }
     let consume_through = |nodes: &Nodes, index| {
         let consumer = nodes.connect(index);
-        consumer.channel(1).consume("replies", "c").ok();
+        let ch = consumer.channel(1);
+        for queue in queues {
+            ch.consume(queue, queue).ok();
+            ch.delivery();
+        }
         consumer
     };
     for end in [Nodes::kill, Nodes::stop] {
@@ -107,8 +115,11 @@ fn an_auto_delete_queue_waits_for_the_consumer_of_a_node_that_ends() {
         end(&mut nodes, 2);
         nodes.start_node(2);
         nodes.await_healthy();
-        ch.await_ready("replies", 1);
+        queues.iter().for_each(|queue| ch.await_ready(queue, 1));
     }
+    let _consumer = consume_through(&nodes, 2);
+    nodes.command(1, &["drain", "node3"]).expect("a drain");
+    eventually("the end of the consumers", || queues.iter().all(|it| ch.counts(it) == (1, 0)).then_some(()));
     consume_through(&nodes, 1).abort();
-    ch.await_gone("replies");
+    queues.iter().for_each(|queue| ch.await_gone(queue));
 }

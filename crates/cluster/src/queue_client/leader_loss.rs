@@ -139,7 +139,10 @@ impl QueueClient {
         }
         // Clients that disconnect do not wait for a new leader.
         self.fail_all(|pending| {
-            matches!(pending.request, QueueRequest::Suspend(_) | QueueRequest::Cancel(_))
+            matches!(
+                pending.request,
+                QueueRequest::Suspend(_) | QueueRequest::Cancel(_) | QueueRequest::ConsumerLost(_)
+            )
         });
     }
 
@@ -268,7 +271,10 @@ impl QueueClient {
         });
         for pending in self.in_flight.all_mut().filter(|pending| pending.request.affects_deliveries()) {
             let mut response = QueueResponse::Unavailable;
-            if let QueueRequest::Suspend(consumer) | QueueRequest::Cancel(consumer) = pending.request {
+            if let QueueRequest::Suspend(consumer)
+            | QueueRequest::Cancel(consumer)
+            | QueueRequest::ConsumerLost(consumer) = pending.request
+            {
                 response = QueueResponse::Done;
                 if let Some(attached) = self.consumers.get_mut(consumer) {
                     attached.state = ConsumerState::Cancelled;
@@ -336,7 +342,7 @@ impl QueueClient {
             }
             (_, reply @ (ReplyTo::Publisher(..) | ReplyTo::Tickets(_))) => reply.complete(false),
             // Without a server, the consumer receives nothing anyway.
-            (QueueRequest::Suspend(_) | QueueRequest::Cancel(_), reply) => {
+            (QueueRequest::Suspend(_) | QueueRequest::Cancel(_) | QueueRequest::ConsumerLost(_), reply) => {
                 reply.respond(QueueResponse::Done);
             }
             (_, reply) => drop(reply.respond(QueueResponse::Unavailable)),

@@ -53,7 +53,9 @@ impl QueueClient {
                 self.end_consumer(queue, consumer, request, reply_to);
                 return self.requeue_withheld(consumer);
             }
-            QueueRequest::Cancel(consumer) => return self.cancel(queue, consumer, reply_to),
+            QueueRequest::Cancel(consumer) | QueueRequest::ConsumerLost(consumer) => {
+                return self.cancel(queue, consumer, request, reply_to);
+            }
             QueueRequest::Resume(consumer) => return self.resume(queue, consumer),
             // An operator's request cannot be sent to another node. The requester gets `QueueResponse::Unavailable`.
             QueueRequest::Operator(_) => return,
@@ -158,7 +160,13 @@ impl QueueClient {
 
     /// Cancels a consumer. Deliveries in flight reach its client if that waits for the end and has prefetch
     /// capacity; otherwise they are requeued.
-    pub(super) fn cancel(&mut self, queue: QueueId, consumer: ConsumerId, reply_to: ReplyTo) {
+    pub(super) fn cancel(
+        &mut self,
+        queue: QueueId,
+        consumer: ConsumerId,
+        request: QueueRequest,
+        reply_to: ReplyTo,
+    ) {
         let is_gone = matches!(reply_to, ReplyTo::None);
         if let Some(attached) = self.consumers.get_mut(consumer)
             && attached.state != ConsumerState::Cancelled
@@ -172,7 +180,7 @@ impl QueueClient {
         }
         self.acknowledge_arrived(consumer);
         self.requeue_withheld(consumer);
-        self.end_consumer(queue, consumer, QueueRequest::Cancel(consumer), reply_to);
+        self.end_consumer(queue, consumer, request, reply_to);
     }
 
     /// Acknowledges the messages that were passed to a client with `no_ack`.
@@ -231,7 +239,9 @@ impl QueueClient {
             | QueueRequest::SetCredit(..)
             | QueueRequest::SetPrefetch(..)
             | QueueRequest::RecoverDeliveries { .. } => {}
-            QueueRequest::Suspend(_) | QueueRequest::Cancel(_) => self.fail(pending),
+            QueueRequest::Suspend(_) | QueueRequest::Cancel(_) | QueueRequest::ConsumerLost(_) => {
+                self.fail(pending);
+            }
             QueueRequest::Consume(spec) if spec.is_recovered => {}
             // The consumer was cancelled before the server replied.
             operation if operation.started_consumer().is_some_and(|id| !self.consumers.is_requested(id)) => {

@@ -116,7 +116,7 @@ impl QueueClient {
 
     /// No deliveries follow the end of a consumer.
     pub(super) fn remove_cancelled_consumer(&mut self, pending: &PendingRequest) {
-        if let QueueRequest::Cancel(consumer) = pending.request {
+        if let QueueRequest::Cancel(consumer) | QueueRequest::ConsumerLost(consumer) = pending.request {
             self.consumers.remove(consumer);
         }
     }
@@ -134,7 +134,7 @@ impl QueueClient {
             }
             (QueueRequest::Consume(spec), _) if !spec.is_recovered => {
                 if !is_received {
-                    self.cancel(queue, spec.id, ReplyTo::None);
+                    self.cancel(queue, spec.id, QueueRequest::Cancel(spec.id), ReplyTo::None);
                 } else if let Some(attached) = self.consumers.get_mut(spec.id) {
                     attached.activate();
                     self.settle_for_client(spec.id);

@@ -77,7 +77,7 @@ pub(super) fn explain_mirroring(step: &mut ImportStep, control: &Control) {
         // The command itself reports the faults of a policy.
         && let Ok(preview) = control.preview_policy(vhost, *scope, name, spec.clone())
     {
-        step.notes.extend(preview.warnings);
+        step.notes.extend(preview.warnings.iter().map(|text| text.trim_end_matches('.').to_owned()));
     }
 }
 

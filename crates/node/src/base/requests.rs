@@ -101,12 +101,12 @@ pub enum QueueRequest {
     ReadRetained(Box<RetainedQuery>),
     /// The response waits until the change is durable.
     Marker(Box<MarkerRequest>),
+    /// Like [`Self::Cancel`], for a consumer whose node has failed, stops or sends its clients away. An auto-delete queue with
+    /// replicas waits for the client to return through another node.
+    ConsumerLost(ConsumerId),
     /// The prefetch that the consumers of a channel share has capacity again, or has changed.
     #[serde(skip)]
     Resume(ConsumerId),
-    /// Removes a consumer of a session that has ended. The queue server makes this request itself.
-    #[serde(skip)]
-    ConsumerLost(ConsumerId),
     #[serde(skip)]
     Operator(Box<OperatorRequest>),
 }
@@ -198,7 +198,10 @@ impl QueueRequest {
 
     /// Whether the request begins or ends deliveries. Its response matters even if the requester has gone.
     pub fn affects_deliveries(&self) -> bool {
-        matches!(self, Self::Get { .. } | Self::Consume(_) | Self::Suspend(_) | Self::Cancel(_))
+        matches!(
+            self,
+            Self::Get { .. } | Self::Consume(_) | Self::Suspend(_) | Self::Cancel(_) | Self::ConsumerLost(_)
+        )
     }
 
     /// Returns the consumer that the operation starts.

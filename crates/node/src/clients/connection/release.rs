@@ -6,7 +6,7 @@
 use tokio::sync::oneshot;
 use warren_broker::channel::Channel;
 use warren_broker::channel::unacked::Settlement;
-use warren_broker::ids::{Home, TargetQueue};
+use warren_broker::ids::TargetQueue;
 use warren_broker::queue::ConsumerId;
 use warren_broker::topology::Command;
 
@@ -39,9 +39,8 @@ impl Session {
         let Context { shared, access, .. } = &self.context;
         let is_user_deleted =
             access.identity().token.is_none() && shared.topology().user(access.user()).is_none();
-        let is_excused = is_user_deleted
-            || shared.shutdown.has_begun()
-            || self.connection.has_capability(UNCOUNTED_REQUEUES);
+        let is_excused =
+            is_user_deleted || self.is_sent_away() || self.connection.has_capability(UNCOUNTED_REQUEUES);
         if is_excused { Settlement::Withdraw } else { settlement }
     }
 
@@ -73,9 +72,8 @@ impl Session {
         self.context.send_settled();
         // Cancel only now: another consumer must not take over before the requeued messages, which are older,
         // are back.
-        let mut cancelled = consumers.clone();
-        cancelled.retain(|(_, queue)| !self.ends_with_node(*queue));
-        self.context.shared.queues.request_for_each(&cancelled, QueueRequest::Cancel).await;
+        let end = if self.is_sent_away() { QueueRequest::ConsumerLost } else { QueueRequest::Cancel };
+        self.context.shared.queues.request_for_each(&consumers, end).await;
         self.drain_mailbox();
         for (id, _) in consumers {
             self.consumers.remove(&mut self.context, id);
@@ -88,17 +86,10 @@ impl Session {
         self.context.shared.connections.registry.close_channel(self.context.link.id);
     }
 
-    /// Whether a consumer of this queue stays suspended until this node has stopped, instead of being cancelled.
-    ///
-    /// A cancel would delete a replicated auto-delete queue with its messages in each rolling restart. A consumer that
-    /// ends with its node leaves the queue waiting instead, so that the client can connect to another node.
-    fn ends_with_node(&self, queue: TargetQueue) -> bool {
-        let shared = &self.context.shared;
-        shared.shutdown.has_begun()
-            && shared
-                .topology()
-                .queue_by_id(queue.id)
-                .is_some_and(|queue| queue.auto_delete && matches!(queue.home, Home::Group(_)))
+    /// Whether the client is expected to continue on another node. A cancel would then delete a replicated auto-delete queue
+    /// with its messages in each rolling restart.
+    fn is_sent_away(&self) -> bool {
+        self.is_dismissed || self.context.shared.shutdown.has_begun()
     }
 
     /// Ends the connection: first all channels, then the exclusive queues. Later calls do nothing.

@@ -51,6 +51,8 @@ pub(super) struct Session {
     pub(super) was_open: bool,
     pub(super) is_released: bool,
     pub(super) was_closed_by_client: bool,
+    /// The node is drained, leaving or cut off, and has told the client to use another one.
+    pub(super) is_dismissed: bool,
     /// Distinguishes channels with the same number.
     epoch: u32,
     inputs: Vec<ClientInput>,
@@ -98,6 +100,7 @@ impl Session {
             epoch: 0,
             inputs: Vec::new(),
             close_reason: None,
+            is_dismissed: false,
             forced_close: None,
             suspended_ms: context.shared.clock.suspended_ms(),
             context,
@@ -443,6 +446,7 @@ impl Session {
                 ClientInput::TakeOver(resumes) => self.note_successor(resumes),
                 ClientInput::ClaimChanged => _ = self.close_if_fenced(),
                 ClientInput::Dismiss(reason) if self.must_leave() => {
+                    self.is_dismissed = true;
                     self.forced_close = Some(Box::new(reason.error()));
                 }
                 ClientInput::NextDue(reply) => {

@@ -483,7 +483,9 @@ impl RemoteSession {
             (QueueRequest::Consume(spec), QueueResponse::Consume(Err(_))) => {
                 self.consumers.remove(spec.id);
             }
-            (QueueRequest::Cancel(consumer), _) => self.consumers.remove(consumer),
+            (QueueRequest::Cancel(consumer) | QueueRequest::ConsumerLost(consumer), _) => {
+                self.consumers.remove(consumer);
+            }
             (
                 QueueRequest::Get { no_ack: false },
                 QueueResponse::Get(Some(GetReply::Message { consumer, seq, .. })),
