@@ -1,6 +1,7 @@
 //! A cluster converts the data of the first release, for which it needs all its members.
 
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::ExitStatusExt;
 
 use super::http_api::{HttpApi, eventually};
@@ -8,6 +9,7 @@ use super::nodes::Nodes;
 use super::upgrades::{check_golden_data, has_version};
 use super::{fixtures, program};
 use crate::support::kill_at_sync::KillAtSync;
+use crate::support::program::run;
 use crate::support::wire::is_long;
 
 fn stopped_cluster() -> Nodes {
@@ -153,4 +155,22 @@ fn kills_during_the_conversion_lose_nothing() {
     (0..3).for_each(|index| nodes.start_node(index));
     nodes.await_healthy();
     assert_converted(&nodes);
+}
+
+#[test]
+fn a_wait_succeeds_although_the_node_then_reopens_its_api() {
+    let status = Nodes::healthy(3).command(0, &["status", "--wait", "60", "-o", "json"]).expect("a status");
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = server.local_addr().expect("an address").to_string();
+    let answers_once = std::thread::spawn(move || {
+        let (mut client, _) = server.accept().expect("a client");
+        drop(server);
+        assert!(client.read(&mut [0; 4096]).expect("a request") > 0);
+        let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}", status.len());
+        write!(client, "{head}\r\n\r\n{status}").expect("a response");
+        let _ = client.read_to_end(&mut Vec::new());
+    });
+    let output = run(&[("WARREN_NODE", &address)], &["cluster", "status", "--wait", "5"], "");
+    assert!(output.code == 0 && output.out.contains("3 of 3 nodes up"), "{}", output.err);
+    answers_once.join().expect("an answer");
 }

@@ -154,16 +154,18 @@ fn moving_messages_loses_none_when_the_leader_is_killed() {
     });
     drop((connection, channel));
     for round in 0..rounds() * 4 {
-        let (api, leader_index) = follower_api(&nodes, "here");
+        let (api, leader) = follower_api(&nodes, "here");
         let body = json!({"filter": {}, "destination_queue": "there", "limit": 1200});
         let job = eventually("a job", || {
             let (status, job) = api.request("POST", "/queues/%2F/here/messages/move", &body);
             (status == 201).then_some(job)
         });
-        assert_eq!(job["node"], format!("node{}", leader_index + 1), "the leader runs the job");
+        let runner = (0..3).find(|index| job["node"] == format!("node{}", index + 1)).expect("a node");
+        // The node that was restarted last may have taken the group back in the meantime.
+        assert!(runner == leader || Some(runner) == leader_index(&api, "here"), "the leader runs the job");
         std::thread::sleep(Duration::from_millis(5 + 15 * round as u64));
-        nodes.kill(leader_index);
-        nodes.start_node(leader_index);
+        nodes.kill(runner);
+        nodes.start_node(runner);
         nodes.await_healthy();
     }
     let mut counts = BTreeMap::new();

@@ -96,10 +96,10 @@ pub(super) fn run(ClusterArgs { command, access }: ClusterArgs) -> Result<(), Cl
     let text = match command {
         ClusterCommand::Status { queues, wait, nodes } => {
             let client = access.client()?;
-            if let Some(seconds) = wait {
-                wait_until_in_sync(&client, Duration::from_secs(seconds), nodes)?;
-            }
-            let status = status(&client, queues)?;
+            let status = match wait {
+                Some(seconds) => wait_until_in_sync(&client, Duration::from_secs(seconds), nodes, queues)?,
+                None => status(&client, queues)?,
+            };
             match access.output {
                 Output::Json => print_json(&status),
                 output => status_lines(&status, output, terminal_width()).iter().for_each(Line::print),
@@ -170,16 +170,22 @@ fn unfinished_work(status: &ClusterStatus) -> Option<String> {
     }
 }
 
-fn wait_until_in_sync(client: &ApiClient, timeout: Duration, nodes: usize) -> Result<(), CliError> {
+/// Returns the status that has ended the wait. Another request could fail, because a node reopens its API after a conversion.
+fn wait_until_in_sync(
+    client: &ApiClient,
+    timeout: Duration,
+    nodes: usize,
+    queues: bool,
+) -> Result<ClusterStatus, CliError> {
     let until = Instant::now() + timeout;
     loop {
         let mut table = Vec::new();
-        let problem = match status(client, false) {
+        let problem = match status(client, queues) {
             Ok(status) if status.nodes.len() < nodes => {
                 CliError::usage(format!("the cluster has only {} of {nodes} nodes", status.nodes.len()))
             }
             Ok(status) => {
-                let Some(problem) = unfinished_work(&status) else { return Ok(()) };
+                let Some(problem) = unfinished_work(&status) else { return Ok(status) };
                 table = status_lines(&status, Output::Text, None);
                 CliError::usage(problem)
             }
