@@ -177,6 +177,7 @@ impl Publisher {
 
     /// See [`UnverifiedPublishes::verify`].
     pub(super) fn verify(&mut self, context: &mut Context) -> bool {
+        self.transactions.verify(context);
         self.unverified.verify(context)
     }
 

@@ -40,6 +40,15 @@ pub(super) struct OpenTransactions {
 }
 
 impl OpenTransactions {
+    /// Accepts the routes of open transactions as soon as this node is up to date again. At the commit, the declarations
+    /// that have followed could not be told from those that it had missed.
+    pub(super) fn verify(&mut self, context: &Context) {
+        if !self.unverified_versions.is_empty() && context.shared.is_up_to_date(context.now_ms) {
+            let (topology, vhost) = (context.shared.topology(), context.access.vhost());
+            self.unverified_versions.retain(|_, version| !topology.is_unchanged_since(vhost, *version));
+        }
+    }
+
     /// Returns the total size over all channels.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
