@@ -19,7 +19,7 @@ use crate::versions;
 /// A queue with a higher `x-max-priority` got no successor.
 const PRIORITY_MAX: u8 = 127;
 
-/// The node of a predecessor that all members of its group have copied. No member has this ID, so none takes it along.
+/// The node of a predecessor that all members of its group have copied. No member has this ID, so `forget` keeps it.
 const EVERY_MEMBER: NodeId = 0;
 
 /// The mark of a successor.

@@ -271,6 +271,7 @@ impl QueueConsumers {
         }
         let now = Progress { now_ms, ..self.progress };
         let slowest = serving.max_by_key(|it| (it.unacked > 0, it.pace.recent(now)))?;
+        // With a prefetch, the credit comes from a shared limit, and is not one that the client could raise.
         if slowest.unacked == 0 && slowest.spec.credit.is_some() && slowest.spec.prefetch == 0 {
             return Some(WaitReason::Credit { consumer: slowest.spec.id });
         }

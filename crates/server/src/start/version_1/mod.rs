@@ -128,7 +128,8 @@ impl Node {
             return Ok(());
         }
         let groups = self.with_store(own_groups).await?;
-        // The node of a predecessor may be forgotten at any time. The order of the two commands decides for all replicas.
+        // The node of a predecessor may be forgotten at any time. Without this command, a member that had merged by then
+        // would have the predecessor's messages, and a slower one would not.
         while !self.successors_in(&groups).is_empty()
             && let Err(error) = self.shared.apply(INTERNAL_USER, Command::KeepPredecessors).await
         {

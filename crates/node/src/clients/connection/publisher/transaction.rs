@@ -40,8 +40,8 @@ pub(super) struct OpenTransactions {
 }
 
 impl OpenTransactions {
-    /// Accepts the routes of open transactions as soon as this node is up to date again. At the commit, the declarations
-    /// that have followed could not be told from those that it had missed.
+    /// Accepts the routes of open transactions as soon as this node is up to date again. A check only at the commit
+    /// would take any later declaration for one that the node had missed, and refuse the transaction.
     pub(super) fn verify(&mut self, context: &Context) {
         if !self.unverified_versions.is_empty() && context.shared.is_up_to_date(context.now_ms) {
             let (topology, vhost) = (context.shared.topology(), context.access.vhost());
